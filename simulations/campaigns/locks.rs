@@ -141,9 +141,9 @@ impl Client {
             }
             let index = count - 1 - self.rng.index(count.min(RECENT));
             if self.rng.percent(35) {
-                self.lock(index).await
+                self.lock(index).await;
             } else {
-                self.delete(index).await
+                self.delete(index).await;
             }
         }
     }

@@ -157,9 +157,9 @@ pub fn run(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
     }
     let result = call(world, secondary, increment(started));
     if success(&result).is_some_and(|response| response.headers()["atoll-region"] == primary.as_str()) {
-        recorder.reached(HANDED_BACK)
+        recorder.reached(HANDED_BACK);
     } else {
-        recorder.report_violation(CHECKER, format!("a write after the outage returned {result:?}"))
+        recorder.report_violation(CHECKER, format!("a write after the outage returned {result:?}"));
     }
     started
 }

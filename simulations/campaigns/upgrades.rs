@@ -154,9 +154,9 @@ impl UpgradeOperator {
     fn restart(&mut self, world: &mut World, site: Site, level: FeatureLevel) {
         world.install(site, level);
         if self.rng.percent(50) && world.is_serving(site) {
-            world.stop(site)
+            world.stop(site);
         } else {
-            world.crash(site, 0)
+            world.crash(site, 0);
         }
         self.restarting.push(site);
     }

@@ -71,7 +71,6 @@ const ELUSIVE: [Mutation; 2] = [Mutation::IgnoreVoterFloors, Mutation::IgnoreOld
 
 /// Returns the seed's run configuration, biased toward the conditions that expose `bug`. Raft
 /// mutations override `nodes` to get multi-node regions.
-#[expect(clippy::too_many_lines, reason = "a table with one entry per mutation")]
 pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
     if ROLLBACK_MUTATIONS.contains(&bug) {
         return rollback::params(seed);

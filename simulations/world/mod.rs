@@ -97,7 +97,6 @@ pub struct World {
 
 impl World {
     /// Creates the machines for `params` without booting them.
-    #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
     pub fn new(params: &RunParams, paths: &Paths, events: Events) -> Self {
         time::set_outside(Moment::default());
         let recorder = Recorder::new(events);

@@ -287,7 +287,6 @@ fn is_admitted(endpoint: &Endpoint) -> bool {
         )
 }
 
-#[expect(clippy::too_many_lines, reason = "a table with one entry per header")]
 fn response_headers(endpoint: &Endpoint) -> Value {
     let mut headers = Map::new();
     let mut add = |applies: bool, name: &str, description: &str| {
@@ -399,7 +398,6 @@ const ACCESS_ERRORS: [(Code, &str); 3] = [
 ];
 
 /// Returns the errors that an endpoint can produce in addition to `ACCESS_ERRORS`.
-#[expect(clippy::too_many_lines, reason = "a table with an entry for each error")]
 fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
     let is_admitted = is_admitted(endpoint);
     let writes = endpoint.verb.writes();

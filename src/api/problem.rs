@@ -76,7 +76,6 @@ impl Code {
         status
     }
 
-    #[expect(clippy::too_many_lines, reason = "a table with an entry for each code")]
     fn parts(self) -> (&'static str, StatusCode, &'static str) {
         match self {
             Self::InvalidRequest => (
@@ -178,7 +177,7 @@ impl Code {
 }
 
 /// The result of handling a request.
-pub type HttpResult = Result<Response<Body>, Problem>;
+pub(crate) type HttpResult = Result<Response<Body>, Problem>;
 
 /// An error response. Boxed to keep `Result` types small.
 #[derive(Debug)]

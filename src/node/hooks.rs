@@ -10,7 +10,7 @@ use atoll_services::admin::{ConfigProvider, EncryptionAdmin};
 use crate::engine::EngineComponents;
 
 /// Renders the metrics of one engine as OpenMetrics text.
-pub type MetricsHook = Box<dyn Fn(&EngineComponents) -> String + Send + Sync>;
+pub(crate) type MetricsHook = Box<dyn Fn(&EngineComponents) -> String + Send + Sync>;
 
 /// Hooks for a node's monitoring and administration endpoints.
 pub struct NodeHooks {

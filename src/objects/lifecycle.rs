@@ -38,7 +38,7 @@ use crate::expirer::{Expirer, ExpiryContext};
 
 /// Parses a bucket's lifecycle rules from their protocol-specific format. Returns `None` if they
 /// are invalid.
-pub type ParseRules = fn(&str) -> Option<Vec<ExpirationRule>>;
+pub(crate) type ParseRules = fn(&str) -> Option<Vec<ExpirationRule>>;
 
 /// Progress of a lifecycle scan through one bucket.
 struct Walk {

@@ -44,7 +44,7 @@ use crate::partition::{PartitionHandle, PartitionMessage};
 
 pub use atoll_cluster::rpc::test_kit::MemoryConnection;
 pub use atoll_core::model::samples::dot;
-pub(crate) use atoll_runtime::env::link_conformance::memory_stream;
+pub use atoll_runtime::env::link_conformance::memory_stream;
 
 pub const P: PartitionId = PartitionId(0);
 pub const Q: PartitionId = PartitionId(1);

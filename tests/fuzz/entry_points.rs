@@ -26,19 +26,19 @@ use futures_util::FutureExt as _;
 
 /// Percent-decodes part of a path or query.
 #[must_use]
-pub fn percent_decoded(text: &str) -> Option<String> {
+pub(crate) fn percent_decoded(text: &str) -> Option<String> {
     path::decode(text).ok().map(std::borrow::Cow::into_owned)
 }
 
 /// Returns the route template that matches a raw path, and the raw path parameters.
 #[must_use]
-pub fn route(path: &str) -> Option<(&'static str, [&str; 3])> {
+pub(crate) fn route(path: &str) -> Option<(&'static str, [&str; 3])> {
     routes::find(None, path).map(|found| (found.endpoint.path, found.params))
 }
 
 /// The results of parsing one URL path segment as a namespace, key, subkey and region.
 #[derive(Debug)]
-pub struct ParsedPathSegment {
+pub(crate) struct ParsedPathSegment {
     pub namespace: Option<Namespace>,
     pub key: Option<Key>,
     /// The segment parsed as a set member or map field.
@@ -48,7 +48,7 @@ pub struct ParsedPathSegment {
 
 /// Parses a raw path segment as every kind of path parameter.
 #[must_use]
-pub fn segment(raw: &str) -> ParsedPathSegment {
+pub(crate) fn segment(raw: &str) -> ParsedPathSegment {
     ParsedPathSegment {
         namespace: path::namespace(&Grant::for_role(Role::Reader), raw).ok(),
         key: path::key(raw).ok(),
@@ -59,7 +59,7 @@ pub fn segment(raw: &str) -> ParsedPathSegment {
 
 /// Parses the query string of a listing into `(prefix, after, limit)`.
 #[must_use]
-pub fn listing_query(raw: &str) -> Option<(String, Option<String>, usize)> {
+pub(crate) fn listing_query(raw: &str) -> Option<(String, Option<String>, usize)> {
     let query = QueryParams::parse(Some(raw), endpoints::KEYS).ok()?;
     let page = query.page().ok()?;
     let prefix = query.key_text("prefix").ok()?.unwrap_or_default().to_owned();
@@ -68,31 +68,31 @@ pub fn listing_query(raw: &str) -> Option<(String, Option<String>, usize)> {
 
 /// Parses the body of a request that sets and removes map fields.
 #[must_use]
-pub fn map_update(body: &Bytes) -> Option<Operation> {
+pub(crate) fn map_update(body: &Bytes) -> Option<Operation> {
     atoll_api::parse_update(body).ok()
 }
 
 /// Parses an `Atoll-Context` header into versions.
 #[must_use]
-pub fn context_versions(text: &str) -> Option<Vec<Version>> {
+pub(crate) fn context_versions(text: &str) -> Option<Vec<Version>> {
     atoll_api::parse_context(text)
 }
 
 /// Formats versions as an `Atoll-Context` header.
 #[must_use]
-pub fn context_text(versions: &[Version]) -> String {
+pub(crate) fn context_text(versions: &[Version]) -> String {
     atoll_api::encode_context(versions.iter().copied())
 }
 
 /// Decodes a conflict log cursor into the key at which the listing resumes.
 #[must_use]
-pub fn conflict_log_start(cursor: &str) -> Option<Vec<u8>> {
+pub(crate) fn conflict_log_start(cursor: &str) -> Option<Vec<u8>> {
     conflict_log::start_after(cursor).ok()
 }
 
 /// Starts a single-node cluster with an in-memory store. Responses are deterministic on a runtime
 /// with paused time.
-pub async fn node() -> NodeCore {
+pub(crate) async fn node() -> NodeCore {
     const CLUSTER: &str = "
         cluster = 'test'
         partitions = 1
@@ -108,19 +108,19 @@ pub async fn node() -> NodeCore {
 
 /// Decodes a data directory's identity.
 #[must_use]
-pub fn identity(bytes: &[u8]) -> Option<Identity> {
+pub(crate) fn identity(bytes: &[u8]) -> Option<Identity> {
     atoll_storage::decode_identity(Path::new("folder"), bytes).ok()
 }
 
 /// Encodes a data directory's identity.
 #[must_use]
-pub fn identity_bytes(identity: &Identity) -> Vec<u8> {
+pub(crate) fn identity_bytes(identity: &Identity) -> Vec<u8> {
     atoll_storage::encode_identity(identity)
 }
 
 /// The result of inspecting a database's write-ahead logs before RocksDB opens them.
 #[derive(Debug)]
-pub struct WalInspection {
+pub(crate) struct WalInspection {
     /// Set if the newest log ends in the middle of a record.
     pub truncated: Option<TruncatedTail>,
     /// File and offset of corruption near the end of the newest log.
@@ -133,7 +133,7 @@ pub struct WalInspection {
 ///
 /// # Errors
 /// Fails if the files cannot be read.
-pub fn read_logs(database: &Path) -> io::Result<WalInspection> {
+pub(crate) fn read_logs(database: &Path) -> io::Result<WalInspection> {
     use atoll_storage::wal_tail::{WalCorruption, WalTail, find_corruption, inspect};
     let location = |corruption: WalCorruption| (corruption.file, corruption.offset);
     let (truncated, corrupt_tail) = match inspect(database)? {
@@ -151,22 +151,22 @@ pub fn read_logs(database: &Path) -> io::Result<WalInspection> {
 /// Computes the checksum over the type and payload of a RocksDB write-ahead log record. The fuzzer
 /// uses it to build valid logs.
 #[must_use]
-pub fn log_checksum(covered: &[u8]) -> u32 {
+pub(crate) fn log_checksum(covered: &[u8]) -> u32 {
     atoll_storage::wal_tail::masked_checksum(covered)
 }
 
 /// Reads the marker that records a torn write at the end of a data directory's write-ahead log.
 #[must_use]
-pub fn torn_tail_mark(dir: &Path) -> Option<TruncatedTail> {
+pub(crate) fn torn_tail_mark(dir: &Path) -> Option<TruncatedTail> {
     atoll_storage::internals::read_marker(dir).ok().flatten()
 }
 
 /// A record parsed by `atoll load`: key, value and content type.
-pub type LoadedRecord = (Key, Bytes, &'static str);
+pub(crate) type LoadedRecord = (Key, Bytes, &'static str);
 
 /// Parses `atoll load` input into records, with `None` for each invalid line.
 #[must_use]
-pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
+pub(crate) fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
     let mut reader = LineReader::new(input);
     let mut parser = InputRecordReader::new(None);
     let mut records = Vec::new();
@@ -181,12 +181,12 @@ pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
 
 /// Sanitizes text received from a peer for display.
 #[must_use]
-pub fn sanitize_peer_text(bytes: &[u8]) -> String {
+pub(crate) fn sanitize_peer_text(bytes: &[u8]) -> String {
     atoll_net::internals::sanitize_peer_text(bytes)
 }
 
 /// Rewrites a certificate validity error with a human-readable time.
 #[must_use]
-pub fn describe_validity_error(words: &str) -> Option<String> {
+pub(crate) fn describe_validity_error(words: &str) -> Option<String> {
     atoll_net::internals::describe_validity(words)
 }

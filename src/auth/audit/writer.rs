@@ -109,7 +109,7 @@ impl AuditWriter {
                     AuditWriterMessage::Line(_, Some(done)) => drop(done.send(written.clone())),
                     AuditWriterMessage::Line(_, None) => {}
                     AuditWriterMessage::Head(sender) => {
-                        drop(sender.send(self.log.as_ref().and_then(LogFile::last)))
+                        drop(sender.send(self.log.as_ref().and_then(LogFile::last)));
                     }
                 }
             }

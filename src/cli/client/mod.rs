@@ -23,9 +23,9 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use crate::endpoints::BaseUrl;
 use crate::limits;
 
-pub use atoll_client::ClientError;
-pub use atoll_client::admin::WithRawJson;
-pub use atoll_client::node::{DotSegment, Request, RequestPath};
+pub(crate) use atoll_client::ClientError;
+pub(crate) use atoll_client::admin::WithRawJson;
+pub(crate) use atoll_client::node::{DotSegment, Request, RequestPath};
 pub(crate) use hint::hint;
 use options::{Consistency, RequestOptions};
 

@@ -10,7 +10,7 @@ use atoll_core::model::limits::REQUEST_TIMEOUT_MS_MAX;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
-pub use atoll_client::Consistency;
+pub(crate) use atoll_client::Consistency;
 
 /// Consistency, timeout, authentication and TLS options for requests.
 #[derive(Debug, Clone, Args)]

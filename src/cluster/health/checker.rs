@@ -29,7 +29,7 @@ use crate::state::{
 pub const WORKER_FAILING: &str = " is failing: see `atoll worker list`";
 
 /// Returns the placements whose engine should run on this node but does not, with the reasons.
-pub type PendingPlacements = Box<dyn Fn() -> Vec<(PlacementName, String)> + Send + Sync>;
+pub(crate) type PendingPlacements = Box<dyn Fn() -> Vec<(PlacementName, String)> + Send + Sync>;
 
 /// Samples the node and passes the result to the [`HealthMonitor`].
 pub struct HealthChecker {

@@ -40,6 +40,12 @@ pub struct DurabilityCache {
     pub view: Mutex<RegionDurabilityView>,
 }
 
+impl Default for DurabilityCache {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl DurabilityCache {
     pub fn new() -> Self {
         Self {

@@ -215,6 +215,12 @@ pub struct TestNode {
     network: Arc<dyn Network>,
 }
 
+impl Default for Region {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Region {
     pub fn new() -> Self {
         Self {

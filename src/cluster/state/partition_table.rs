@@ -131,7 +131,7 @@ pub struct PurgeBacklog {
 }
 
 /// Callback invoked after a partition appends to its log. It must do no more than send a message.
-pub type AppendCallback = Box<dyn Fn(PartitionId) + Send + Sync>;
+pub(crate) type AppendCallback = Box<dyn Fn(PartitionId) + Send + Sync>;
 
 /// All entries of a log.
 pub const WHOLE_LOG: Range<LogIndex> = LogIndex(0)..LogIndex(u64::MAX);

@@ -309,9 +309,9 @@ impl Bindings {
             None => vec![from.location()],
         };
         if sources.contains(&None) {
-            self.check_empty(execution, until).await?
+            self.check_empty(execution, until).await?;
         } else {
-            self.confirm(execution, until).await?
+            self.confirm(execution, until).await?;
         }
         for source in sources.into_iter().flatten() {
             if self.placements.may_have_data(source) {

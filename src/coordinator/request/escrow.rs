@@ -336,9 +336,9 @@ impl Counter<'_> {
         } = self.escrow;
         if let Add(..0) = operation {
             if has_fetched {
-                counters.escrow.fetched.increment()
+                counters.escrow.fetched.increment();
             } else {
-                counters.escrow.local.increment()
+                counters.escrow.local.increment();
             }
             if rights.values().any(|held| is_imbalanced(usable, *held)) {
                 transfers.enqueue(self.record, RebalanceDirection::Fetch);

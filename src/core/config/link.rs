@@ -37,9 +37,9 @@ pub struct Quantity<const MAX: u32>(u64);
 
 /// A delay of up to ten seconds. That is twice the transport's idle timeout, so no connection could
 /// survive a longer delay.
-pub type Milliseconds = Quantity<10_000>;
+pub(super) type Milliseconds = Quantity<10_000>;
 /// A percentage of packets.
-pub type Percent = Quantity<100>;
+pub(super) type Percent = Quantity<100>;
 /// Bandwidth in Mbit/s, where 0 means unlimited. The maximum is 100 Gbit/s, which is more than the
 /// WAN relay can forward.
 pub type Bandwidth = Quantity<100_000>;

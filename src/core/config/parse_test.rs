@@ -82,6 +82,7 @@ fn listen_addresses_default_to_advertised_addresses() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table with one entry per option")]
 fn every_option_is_read() {
     let text = format!(
         "{}

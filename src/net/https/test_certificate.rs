@@ -16,6 +16,12 @@ pub struct TestCertificate {
     pub dir: CertificateDir,
 }
 
+impl Default for TestCertificate {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl TestCertificate {
     pub fn new() -> Self {
         let guard = tempfile::tempdir().unwrap();

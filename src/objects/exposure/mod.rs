@@ -273,7 +273,7 @@ impl ExposureMeter {
             match queue {
                 _ if !pass.led.contains(&partition) => {}
                 ExposureQueue::Records(_) | ExposureQueue::Outgoing(_) => {
-                    report.outgoing.include(contents.bytes, age_ms)
+                    report.outgoing.include(contents.bytes, age_ms);
                 }
                 ExposureQueue::Incoming(origin) => {
                     report.incoming.include(contents.bytes, age_ms);

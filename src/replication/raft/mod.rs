@@ -40,11 +40,9 @@ mod state_machine_test_kit;
 mod suite_test;
 
 pub(crate) use changes::MembershipChangeError;
-pub use committed::{AppliedRecord, CommittedEntry};
+pub(crate) use committed::{AppliedRecord, CommittedEntry};
 pub(crate) use group::VOTE_TIMEOUT_MS;
-pub use group::{Group, GroupFailure, GroupParts};
-pub(crate) use log::{GroupLog, GroupLogReader};
-pub use ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VoteOutcome, VotePolicy};
-pub use runtime::GroupRuntime;
-pub use status::{RaftStatus, StatusWatch};
-pub use types::{EncodedProposal, EntryApplied, GroupTypes, SnapshotData};
+pub(crate) use group::{Group, GroupFailure, GroupParts};
+pub(crate) use ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VoteOutcome, VotePolicy};
+pub(crate) use runtime::GroupRuntime;
+pub(crate) use status::RaftStatus;

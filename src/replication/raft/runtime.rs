@@ -13,7 +13,7 @@ use super::network::RESPONSE_TIMEOUT;
 
 /// [`TokioRuntime`] with a lower bound on timeouts.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct GroupRuntime;
+pub(crate) struct GroupRuntime;
 
 impl AsyncRuntime for GroupRuntime {
     type Instant = tokio::time::Instant;

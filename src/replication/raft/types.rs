@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 /// Openraft type configuration for a region's Raft groups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct GroupTypes;
+pub(crate) struct GroupTypes;
 
 impl openraft::RaftTypeConfig for GroupTypes {
     type D = EncodedProposal;
@@ -22,17 +22,17 @@ impl openraft::RaftTypeConfig for GroupTypes {
 /// Payload of a Raft entry: an encoded [`ProposalBatch`](atoll_core::format::group::ProposalBatch). Opaque
 /// to openraft and to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EncodedProposal(pub Bytes);
+pub(crate) struct EncodedProposal(pub Bytes);
 
 /// Signals that an entry was applied. Carries no data, because the proposer computed each write's
 /// result when building the batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct EntryApplied;
+pub(crate) struct EntryApplied;
 
 /// Openraft's placeholder for a group snapshot. The actual data is read when it is sent, and
 /// installed before openraft is notified.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SnapshotData(pub Bytes);
+pub(crate) struct SnapshotData(pub Bytes);
 
 pub(super) type LogId = openraft::LogId<RaftNodeId>;
 pub(super) type OpenraftVote = openraft::Vote<RaftNodeId>;

@@ -191,9 +191,9 @@ async fn restart_and_stop_wait_for_slow_destructors() {
             |(events, is_in_subtask), activity| async move {
                 events.push("start");
                 if is_in_subtask {
-                    activity.spawn(hold(SlowDrop(events)))
+                    activity.spawn(hold(SlowDrop(events)));
                 } else {
-                    hold(SlowDrop(events)).await
+                    hold(SlowDrop(events)).await;
                 }
                 pending().await
             },

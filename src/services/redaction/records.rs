@@ -95,7 +95,7 @@ impl ErasureRecords {
                 (ErasurePart::Job(job), _) => {
                     pending
                         .erasures
-                        .push(PendingErasure::new(id, job, self.identity.partitions))
+                        .push(PendingErasure::new(id, job, self.identity.partitions));
                 }
                 (part, Some(erasure)) => erasure.add(part),
                 (part, None) => pending.obsolete.push(erasure_part_record(id, &part)),

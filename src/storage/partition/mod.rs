@@ -39,6 +39,7 @@ pub use joining::{IncomingRows, check_join_space, join_rows};
 pub use load::{LoadError, LoadedPartition, load};
 pub use log::{LogEntry, commits_from, marks_from, visit_commits};
 pub use log_tail::{LogTail, NextEntry};
+#[cfg(test)]
 pub(crate) use metadata::set_synced;
 pub use metadata::{
     InitialSync, is_synced, read_applied, read_checkpoint, read_digest, read_position, read_state,
@@ -50,7 +51,6 @@ pub use purge_index::{PurgeBatch, PurgeEntries, PurgeScan};
 pub use rows::{ReadError, StoredRows, read_value, scan};
 pub use scrub::{PartitionScrubber, counters_in, rows_changed};
 pub use search_index::{SearchIndex, SearchIndexGoal};
-pub(crate) use snapshot_install::finish_install;
 pub use snapshot_install::finish_installs;
 pub use snapshot_receiver::SnapshotReceiver;
 pub use snapshot_source::{SentChunk, SnapshotSource, SourceError};

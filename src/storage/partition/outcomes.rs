@@ -189,9 +189,9 @@ impl<'a> Outcomes<'a> {
         for (holder, (_, after)) in changed {
             let key = tally(self.rows.partition, holder.as_ref());
             if *after == IdempotencyTally::default() {
-                writes.delete(Family::Idempotency, &key)
+                writes.delete(Family::Idempotency, &key);
             } else {
-                writes.put(Family::Idempotency, &key, &stored::encode_tally(*after))
+                writes.put(Family::Idempotency, &key, &stored::encode_tally(*after));
             }
         }
         self.decided

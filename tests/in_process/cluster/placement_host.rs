@@ -37,9 +37,9 @@ async fn assert_stored_in(cluster: &TestCluster, members: &[&str]) {
     cluster.wait_for_placement("eu", members).await;
     for node in cluster.nodes() {
         if members.contains(&node.handles().identity.region.as_str()) {
-            until(async || node.disk.contains(VALUE.as_bytes())).await
+            until(async || node.disk.contains(VALUE.as_bytes())).await;
         } else {
-            assert!(!node.disk.contains(VALUE.as_bytes()), "{}", node.id)
+            assert!(!node.disk.contains(VALUE.as_bytes()), "{}", node.id);
         }
     }
 }

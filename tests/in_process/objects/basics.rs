@@ -368,9 +368,9 @@ async fn chunk_needed_by_another_node_is_not_collected() {
         let mut set = WriteSet::new();
         let reference = ReferenceKey::for_row(&id, &row);
         if is_needed {
-            set.put(Family::References, &reference, &[])
+            set.put(Family::References, &reference, &[]);
         } else {
-            set.delete(Family::References, &reference)
+            set.delete(Family::References, &reference);
         }
         let written = new.disk.store.write(&[set], Durability::Deferred);
         written.unwrap();

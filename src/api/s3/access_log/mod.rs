@@ -11,4 +11,4 @@ pub(crate) mod configuration;
 pub(crate) mod delivery;
 pub(super) mod record;
 
-pub use buffer::AccessLogBuffer;
+pub(crate) use buffer::AccessLogBuffer;

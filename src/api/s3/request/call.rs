@@ -54,12 +54,12 @@ use crate::server::Encrypted;
 /// State of a request that has passed the access check.
 #[derive(Clone)]
 pub struct Authorized {
-    pub(in crate::s3) caller: Caller,
-    pub(in crate::s3) admission: Admission,
+    pub caller: Caller,
+    pub admission: Admission,
     /// The target bucket, if any.
-    pub(in crate::s3) bucket: Option<Namespace>,
+    pub bucket: Option<Namespace>,
     /// Policy evaluation context. Its permission is `None` if authorization is deferred.
-    pub(in crate::s3) context: RequestContext,
+    pub context: RequestContext,
 }
 
 /// An in-flight S3 request.

@@ -26,7 +26,7 @@ use crate::reveals::Reveals;
 use crate::{NativeApi, responses};
 use request::AuthRequest;
 
-pub type AuthFn = for<'a> fn(&'a AuthRequest<'a>) -> BoxFuture<'a, HttpResult>;
+pub(crate) type AuthFn = for<'a> fn(&'a AuthRequest<'a>) -> BoxFuture<'a, HttpResult>;
 
 pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(

@@ -41,8 +41,8 @@ use crate::state::DataApi;
 use crate::{parsing, responses};
 use write_only::WriteOnly;
 
-pub use operation_input::BuildOperation;
-pub use response::RenderRead;
+pub(crate) use operation_input::BuildOperation;
+pub(crate) use response::RenderRead;
 pub(crate) use response::token_header;
 
 /// All data endpoints, with the most frequently used first.

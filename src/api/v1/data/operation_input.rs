@@ -17,7 +17,7 @@ use crate::v1::data::json_fields::JsonFields;
 use crate::{body, parsing};
 
 /// A function that builds a write operation from an HTTP request or a batch entry.
-pub type BuildOperation = fn(&OperationInput<'_>) -> Result<Operation, Problem>;
+pub(crate) type BuildOperation = fn(&OperationInput<'_>) -> Result<Operation, Problem>;
 
 /// The input for building an operation: a standalone request or a batch entry.
 pub struct OperationInput<'a> {

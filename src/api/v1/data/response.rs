@@ -37,7 +37,7 @@ use crate::v1::data::write_only::WriteOnly;
 use crate::{errors, responses};
 
 /// A function that renders the result of a read.
-pub type RenderRead = fn(&ReadContext<'_>, QueryResult) -> HttpResult;
+pub(crate) type RenderRead = fn(&ReadContext<'_>, QueryResult) -> HttpResult;
 
 /// Renders the coordinator's response, which may come from another node.
 pub(super) fn render(

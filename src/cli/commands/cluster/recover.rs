@@ -55,9 +55,9 @@ pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Comm
     }
     // With `--json`, stdout carries only the result.
     if context.connection.json {
-        note(&describe(&plan))
+        note(&describe(&plan));
     } else {
-        context.output.line(&describe(&plan))?
+        context.output.line(&describe(&plan))?;
     }
     context.output.flush()?;
     if !args.yes {

@@ -37,7 +37,7 @@ impl NamespaceCatalog {
         // Excludes a concurrent drop.
         let _configured = self.configured.read();
         if self.is_dropped_setting(record) {
-            self.has_dropped_settings.store(true, Ordering::Release)
+            self.has_dropped_settings.store(true, Ordering::Release);
         } else {
             self.bindings
                 .insert(namespace, binding::decode(&content.payload)?);

@@ -23,8 +23,8 @@ mod shared;
 mod streams;
 
 pub(crate) use actor::start;
-pub use handle::ShipperHandle;
+pub(crate) use handle::ShipperHandle;
 pub use handle::Shippers;
-pub use message::{Connected, ShipperMessage};
+pub(crate) use message::{Connected, ShipperMessage};
 pub use shared::ShipperShared;
 pub(super) use streams::{open_lanes, run_streams};

@@ -236,9 +236,9 @@ async fn list(
         let output = &mut context.output;
         for common in &page.common_prefixes {
             if context.connection.json {
-                output.json(&serde_json::json!({ "prefix": common.prefix }))?
+                output.json(&serde_json::json!({ "prefix": common.prefix }))?;
             } else {
-                output.line(&format!("{:>36}  {}", "", text::escape(&common.prefix)))?
+                output.line(&format!("{:>36}  {}", "", text::escape(&common.prefix)))?;
             }
         }
         for object in &page.contents {

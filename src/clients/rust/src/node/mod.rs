@@ -335,9 +335,9 @@ fn escape(text: &str) -> String {
     let mut escaped = String::new();
     for c in text.chars() {
         if c == '\\' || c.is_control() {
-            escaped.extend(c.escape_default())
+            escaped.extend(c.escape_default());
         } else {
-            escaped.push(c)
+            escaped.push(c);
         }
     }
     escaped

@@ -31,7 +31,7 @@ use crate::model::time::WallTime;
 type Totals = (u64, u64);
 
 /// A replica with its increment and decrement totals.
-pub type ReplicaTotals = (ReplicaId, u64, u64);
+pub(crate) type ReplicaTotals = (ReplicaId, u64, u64);
 
 /// Stored state of a counter.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 
-use atoll_client::node::types::{PageQuery, RecordKind, RecordName, RegisterResponse, SiblingMode};
+use atoll_client::node::types::{PageQuery, RecordKind, RecordName, RegisterResponse};
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::limits::OPERATIONS_PER_REQUEST_MAX;
 use base64::Engine as _;
@@ -166,8 +166,9 @@ impl Source<'_> {
         };
         match kind {
             RecordKind::Registers => {
-                let read = async || client.register_get(record, SiblingMode::Unmerged).await;
-                let response = with_retries(read).await?;
+                let wants_siblings = true;
+                let response =
+                    with_retries(async || client.register_get(record, wants_siblings).await).await?;
                 Ok((register_lines(name, response)?, None))
             }
             RecordKind::Counters | RecordKind::BoundedCounters | RecordKind::Flags => {

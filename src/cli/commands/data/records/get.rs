@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use atoll_client::node::types::{RegisterResponse, RegisterValue, SiblingMode, Siblings};
+use atoll_client::node::types::{RegisterResponse, RegisterValue, Siblings};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
@@ -47,12 +47,7 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandO
     let client = context.connection.client()?;
     let key = text::escape(args.record.key.as_str());
     let namespace = &args.record.namespace;
-    let mode = if args.siblings {
-        SiblingMode::Unmerged
-    } else {
-        SiblingMode::Merged
-    };
-    let response = client.register_get(args.record.name(), mode).await?;
+    let response = client.register_get(args.record.name(), args.siblings).await?;
     let causal_context = match &response {
         Some(RegisterResponse::Value(value)) => value.receipt.context.as_deref(),
         Some(RegisterResponse::Siblings(siblings)) => Some(siblings.context.as_str()),

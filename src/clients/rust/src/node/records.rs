@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use super::types::{
     KeysPage, PageQuery, PutOptions, Receipt, RecordKind, RecordName, RegisterResponse, RegisterValue,
-    SiblingMode, collection,
+    collection,
 };
 use super::{ClientError, NodeClient, Request, RequestPath, absent_as_none};
 
@@ -37,15 +37,15 @@ impl NodeClient {
         Ok(Receipt::from(&self.send(request, &operation).await?))
     }
 
-    /// Reads a register. Returns `None` if it does not exist.
+    /// Reads a register. Returns `None` if it does not exist. `wants_siblings` bypasses the
+    /// namespace's merge handler.
     pub async fn register_get(
         &self,
         record: RecordName<'_>,
-        mode: SiblingMode,
+        wants_siblings: bool,
     ) -> Result<Option<RegisterResponse>, ClientError> {
         let operation = || record.describe("get", RecordKind::Registers);
         let path = record.path(RecordKind::Registers)?;
-        let wants_siblings = mode == SiblingMode::Unmerged;
         let request = Request::get(path.query_optional("siblings", wants_siblings.then_some("true")));
         let Some(response) = absent_as_none(self.send(request, &operation).await)? else {
             return Ok(None);

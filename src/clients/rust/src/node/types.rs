@@ -119,15 +119,6 @@ pub struct RegisterValue {
     pub receipt: Receipt,
 }
 
-/// How a read treats the concurrent versions of a register.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SiblingMode {
-    /// Applies the namespace's merge handler, if it has one.
-    Merged,
-    /// Bypasses the merge handler.
-    Unmerged,
-}
-
 /// The result of reading a register.
 #[derive(Debug)]
 pub enum RegisterResponse {

@@ -23,8 +23,10 @@ use crate::model::errors::RequestError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 
-pub(crate) use departure::{Departure, FinalChanges, RegionVectors};
-pub(crate) use role::{RoleError, Secondary, TAKEOVER_AFTER_MS};
+pub(crate) use departure::Departure;
+pub use departure::{FinalChanges, RegionVectors};
+pub(crate) use role::RoleError;
+pub use role::{Secondary, TAKEOVER_AFTER_MS};
 
 /// Maximum number of entries in a list, including removed regions. Allows every region of the
 /// largest cluster to be replaced three times.

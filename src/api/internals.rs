@@ -14,4 +14,6 @@ pub use crate::s3::security::guard::TOKEN_HEADER;
 pub use crate::server::{Encrypted, OpenEndedResponse};
 pub use crate::v1::auth::code_flow::Approved;
 pub use crate::v1::auth::throttle::FAILURES_MAX;
-pub use crate::v1::data::siblings::parse_context;
+#[cfg(feature = "testing")]
+pub use crate::v1::data::maps::parse_update;
+pub use crate::v1::data::siblings::{encode_context, parse_context};

@@ -123,10 +123,6 @@ use tower::Service;
 use crate::console::stored_content::BrowserUse;
 
 // The parsers of the data API that the fuzzer calls.
-#[cfg(feature = "testing")]
-pub use v1::data::maps::parse_update;
-#[cfg(feature = "testing")]
-pub use v1::data::siblings::{encode_context, parse_context};
 
 pub use construction::EngineApiParts;
 pub use dispatch::NativeApi;

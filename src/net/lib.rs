@@ -58,7 +58,6 @@ pub use cap::{Cap, Caps};
 pub use config::QuicConfig;
 pub use error::BindError;
 pub use quic::QuicNetwork;
-pub(crate) use rejections::HandshakeRejection;
 
 #[cfg(test)]
 mod handshake_test;

@@ -27,7 +27,7 @@ use super::permits::HandshakePermits;
 use super::rejections::HandshakeRejections;
 use super::socket::enlarge_buffers;
 use super::trust::Trust;
-use super::{BindError, HandshakeRejection, QuicConfig};
+use super::{BindError, QuicConfig};
 
 /// Maximum time to wait for peers to be notified of a shutdown. Prevents an unreachable peer from
 /// blocking the shutdown.
@@ -39,6 +39,7 @@ pub struct QuicNetwork {
     dialer: Dialer,
     local_address: SocketAddr,
     accepted: Mutex<mpsc::Receiver<Arc<QuicConnection>>>,
+    #[cfg(any(test, feature = "testing"))]
     rejections: Arc<HandshakeRejections>,
     buffer_warning: Option<Condition>,
     stopped: CancellationToken,
@@ -103,6 +104,7 @@ impl QuicNetwork {
             },
             local_address,
             accepted: Mutex::new(accepted),
+            #[cfg(any(test, feature = "testing"))]
             rejections,
             buffer_warning,
             stopped: CancellationToken::new(),
@@ -112,7 +114,7 @@ impl QuicNetwork {
 
     /// Returns the bound address, including the assigned port if port 0 was requested.
     #[must_use]
-    pub(crate) fn local_address(&self) -> SocketAddr {
+    pub fn local_address(&self) -> SocketAddr {
         self.local_address
     }
 
@@ -131,8 +133,9 @@ impl QuicNetwork {
     }
 
     /// Returns recent failed incoming handshakes, one per host and reason, oldest first.
+    #[cfg(any(test, feature = "testing"))]
     #[must_use]
-    pub(crate) fn recent_rejections(&self) -> Vec<HandshakeRejection> {
+    pub(crate) fn recent_rejections(&self) -> Vec<super::rejections::HandshakeRejection> {
         self.rejections.latest()
     }
 

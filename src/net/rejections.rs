@@ -1,4 +1,4 @@
-//! Records failed incoming handshakes for status output and logs them at a limited rate.
+//! Records failed incoming handshakes and logs them at a limited rate.
 //!
 //! Misconfigured peers and port scanners retry indefinitely and must not flood the log. One rate
 //! limit applies to each combination of host and failure reason, and another applies to the total.
@@ -66,6 +66,7 @@ impl HandshakeRejections {
     }
 
     /// Returns recent rejections, one per host and reason, oldest first.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn latest(&self) -> Vec<HandshakeRejection> {
         self.state
             .lock()

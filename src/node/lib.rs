@@ -83,7 +83,6 @@ pub use encryption::{KeyError, add_root_key, load_cipher};
 pub use engine::{EngineComponents, EngineSeed};
 pub use fence::CommitGate;
 pub use hooks::NodeHooks;
-pub use http::{Code, Problem};
 pub use node_core::NodeCore;
 pub use options::NodeOptions;
 pub use otlp::{OtlpError, OtlpSink};
@@ -94,9 +93,5 @@ pub use start::Node;
 pub use start_error::StartError;
 pub use telemetry::{LogEncoding, LogGuard, init_telemetry};
 
-/// The parts of a node's HTTP server that development tools reuse.
-mod http {
-    pub use atoll_api::{Code, Problem};
-    #[cfg(any(test, feature = "testing"))]
-    pub use atoll_api::{ConnectionLimits, Server};
-}
+// Development tools respond with the error format of the API.
+pub use atoll_api::{Code, Problem};

@@ -37,6 +37,7 @@ use ractor::{Actor, ActorRef};
 use tokio::sync::mpsc;
 
 use crate::geo::Shippers;
+#[cfg(test)]
 use crate::geo::heartbeats::Peer;
 use crate::geo::links::LinkService;
 use crate::geo::shipper::{ShipperHandle, ShipperMessage};
@@ -282,7 +283,8 @@ impl TestNode {
     }
 
     /// Returns the named node of another region as an inbound peer.
-    pub fn peer(&self, node: &str) -> Peer {
+    #[cfg(test)]
+    pub(crate) fn peer(&self, node: &str) -> Peer {
         let node = node.parse().unwrap();
         let mut regions = self.handles.peers.iter();
         let region = regions.find(|region| region.link(&node).is_some()).unwrap();

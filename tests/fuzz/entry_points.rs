@@ -69,19 +69,19 @@ pub(crate) fn listing_query(raw: &str) -> Option<(String, Option<String>, usize)
 /// Parses the body of a request that sets and removes map fields.
 #[must_use]
 pub(crate) fn map_update(body: &Bytes) -> Option<Operation> {
-    atoll_api::parse_update(body).ok()
+    atoll_api::internals::parse_update(body).ok()
 }
 
 /// Parses an `Atoll-Context` header into versions.
 #[must_use]
 pub(crate) fn context_versions(text: &str) -> Option<Vec<Version>> {
-    atoll_api::parse_context(text)
+    atoll_api::internals::parse_context(text)
 }
 
 /// Formats versions as an `Atoll-Context` header.
 #[must_use]
 pub(crate) fn context_text(versions: &[Version]) -> String {
-    atoll_api::encode_context(versions.iter().copied())
+    atoll_api::internals::encode_context(versions.iter().copied())
 }
 
 /// Decodes a conflict log cursor into the key at which the listing resumes.
@@ -109,13 +109,13 @@ pub(crate) async fn node() -> NodeCore {
 /// Decodes a data directory's identity.
 #[must_use]
 pub(crate) fn identity(bytes: &[u8]) -> Option<Identity> {
-    atoll_storage::decode_identity(Path::new("folder"), bytes).ok()
+    atoll_storage::internals::decode_identity(Path::new("folder"), bytes).ok()
 }
 
 /// Encodes a data directory's identity.
 #[must_use]
 pub(crate) fn identity_bytes(identity: &Identity) -> Vec<u8> {
-    atoll_storage::encode_identity(identity)
+    atoll_storage::internals::encode_identity(identity)
 }
 
 /// The result of inspecting a database's write-ahead logs before RocksDB opens them.

@@ -29,8 +29,8 @@ use crate::geo::shipper::{ShipperMessage, Shippers};
 use crate::partition::{PartitionHandle, PartitionMessage};
 
 /// A node in another region.
-pub struct Peer {
-    pub region: Arc<PeerRegion>,
+pub(crate) struct Peer {
+    pub(crate) region: Arc<PeerRegion>,
     pub link: Arc<Link>,
 }
 

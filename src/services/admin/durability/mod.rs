@@ -14,4 +14,4 @@ mod verifier;
 
 pub use inventory::Inventory;
 pub(crate) use monitor::DurabilityMonitor;
-pub(crate) use surveyor::DurabilitySurveyor;
+pub use surveyor::DurabilitySurveyor;

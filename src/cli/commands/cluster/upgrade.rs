@@ -27,6 +27,11 @@ pub(crate) async fn run(command: UpgradeCommand, context: &mut Context) -> Resul
         UpgradeCommand::Finalize => client.finalize_upgrade().await?,
     };
     context.show(&raw, &format!("{}\n\n{}", table(&upgrade), summary(&upgrade)))?;
+    if let UpgradeState::Unrecognized(state) = &upgrade.state {
+        return Err(CliError::Input(format!(
+            "this binary does not recognize the upgrade state {state:?}: use a newer atoll binary"
+        )));
+    }
     Ok(CommandOutcome::Success)
 }
 

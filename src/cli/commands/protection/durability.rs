@@ -116,6 +116,12 @@ pub(crate) fn is_unsupported(error: &ClientError) -> bool {
     matches!(error, ClientError::Rejected { problem, .. } if problem.code == "not_found")
 }
 
+/// Returns whether a newer node reported a state that this binary cannot interpret.
+pub(crate) fn has_unrecognized_state(report: &RedundancyReport) -> bool {
+    let is_unrecognized = |state: &RedundancyState| matches!(state, RedundancyState::Unrecognized(_));
+    is_unrecognized(&report.state) || report.data.iter().any(|data| is_unrecognized(&data.state))
+}
+
 /// Waits until the region has rebuilt all copies that it can, and prints the resulting redundancy.
 pub(crate) async fn wait_until_rebuilt(client: &Client) -> Result<RedundancyReport, CliError> {
     let mut poller = Poller::new(PollPace::Adaptive);
@@ -130,6 +136,13 @@ pub(crate) async fn wait_until_rebuilt(client: &Client) -> Result<RedundancyRepo
             ))
         })?;
         let report = surveyed.durability;
+        if has_unrecognized_state(&report) {
+            return Err(CliError::Input(
+                "the membership has changed, but this binary does not recognize the region's redundancy \
+                 state: run `atoll node check` with a newer atoll binary before you stop any node"
+                    .to_owned(),
+            ));
+        }
         let remote: u64 = report.data.iter().map(|data| data.remote).sum();
         if remote < fewest_remote {
             fewest_remote = remote;

@@ -68,11 +68,8 @@ impl RedundancyByRegion {
     /// Returns whether a newer node reports a state that this version cannot interpret. Such a
     /// state may mean that data is lost.
     pub(super) fn has_unrecognized_state(&self) -> bool {
-        let is_unrecognized = |state: &RedundancyState| matches!(state, RedundancyState::Unrecognized(_));
-        self.0.values().flatten().any(|region| {
-            let report = &region.durability;
-            is_unrecognized(&report.state) || report.data.iter().any(|data| is_unrecognized(&data.state))
-        })
+        let mut regions = self.0.values().flatten();
+        regions.any(|region| durability::has_unrecognized_state(&region.durability))
     }
 
     /// Adds the results for its region to the JSON report of a node.

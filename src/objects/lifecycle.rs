@@ -1,5 +1,5 @@
 //! Periodic expiration and transition of object versions, and expiration of uploads, according to
-//! [lifecycle rules](atoll_core::model::objects::lifecycle).
+//! lifecycle rules.
 //!
 //! Objects are expired by the bucket's home region, and uploads by the region that stores their
 //! records. Within that region, each partition leader handles its keys.

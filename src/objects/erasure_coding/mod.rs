@@ -1,7 +1,7 @@
 //! Erasure coding, repair and tiering of object data (decisions 0092 and 0093).
 //!
 //! Uploads store replicas. Once a chunk has settled, it is copied into a
-//! [pack](atoll_core::model::objects::pack), and its replicas are released.
+//! pack, and its replicas are released.
 //!
 //! - `region` commits catalog changes, and sends and serves the requests between nodes.
 //! - `survey` determines which chunks the region still needs, and `pack_usage` groups them by pack.

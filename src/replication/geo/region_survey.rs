@@ -1,5 +1,5 @@
 //! Collects per-partition version vectors from all other regions, as input for the decisions in
-//! [`resync`](atoll_core::model::replication::resync).
+//! `resync`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Resyncs partitions that log shipping cannot bring up to date, either because the data directory
 //! is empty or because peers have truncated the log entries this region needs. The decisions are
-//! made in [`resync`](atoll_core::model::replication::resync).
+//! made in `resync`.
 //!
 //! In a multi-node region, the leader fetches the rows for all replicas. If a source or its link
 //! fails, the next round selects a source again. Completed partitions are unaffected.

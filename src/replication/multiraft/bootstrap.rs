@@ -1,5 +1,5 @@
 //! Bootstraps a multi-node region over its peer connections (decision 0018).
-//! [`Bootstrap`](atoll_core::model::consensus::bootstrap) makes the decisions. This module exchanges the
+//! `Bootstrap` makes the decisions. This module exchanges the
 //! messages and persists each state before acting on it.
 
 use std::collections::{BTreeMap, BTreeSet};

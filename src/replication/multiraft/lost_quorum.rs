@@ -1,5 +1,5 @@
 //! Executes `atoll node recover`: surveys the region, fences the lost nodes and rebuilds the groups
-//! that have lost their quorum. [`atoll_core::model::consensus::lost_quorum`] computes the plan.
+//! that have lost their quorum. `atoll_core::model::consensus::lost_quorum` computes the plan.
 //!
 //! The coordinating node stores no progress. Every step is durable and shows in the next survey, so
 //! any survivor can resume an interrupted recovery.

@@ -1,5 +1,5 @@
 //! Reconciles the membership of each group with the placement plan. The steps are chosen in
-//! [`atoll_core::model::consensus::membership`].
+//! `atoll_core::model::consensus::membership`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Runs the recovery protocol of [`atoll_core::model::consensus::recovery`] after a start, and reports
+//! Runs the recovery protocol of `atoll_core::model::consensus::recovery` after a start, and reports
 //! this node's Raft state to other recovering nodes.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
 //! Executes individual Raft membership changes. The steps are planned in
-//! [`atoll_core::model::consensus::membership`].
+//! `atoll_core::model::consensus::membership`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -39,7 +39,7 @@ use crate::raft::stored::{IntoOpenraft, IntoStored};
 const HEARTBEAT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Time for which openraft rejects candidates after contact with a leader.
 ///
-/// The timeouts in [`atoll_core::model::consensus::votes`] are longer and normally take precedence, but
+/// The timeouts in `atoll_core::model::consensus::votes` are longer and normally take precedence, but
 /// a leadership transfer has to wait for this timeout.
 pub(crate) const VOTE_TIMEOUT_MS: u64 = 400;
 /// Maximum number of entries per append request. The byte size is limited separately.

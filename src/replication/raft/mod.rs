@@ -2,7 +2,7 @@
 //! (decisions 0018 and 0063).
 //!
 //! This is the only module that uses openraft's types. Higher layers see committed entries, and
-//! lower layers see keys and bytes. [`Group`] is the local member of a group, and [`GroupLog`] is
+//! lower layers see keys and bytes. [`Group`] is the local member of a group, and `GroupLog` is
 //! its storage.
 
 mod changes;

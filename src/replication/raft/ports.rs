@@ -115,8 +115,8 @@ pub trait GroupMachine: Send + Sync + 'static {
     -> BoxFuture<'a, Result<(), RaftApplyError>>;
 }
 
-/// Tracks this node's votes and leases ([`atoll_core::model::consensus::votes`]) and closed timestamps
-/// ([`atoll_core::model::consensus::closed_timestamp`]). Methods must not block.
+/// Tracks this node's votes and leases (`atoll_core::model::consensus::votes`) and closed timestamps
+/// (`atoll_core::model::consensus::closed_timestamp`). Methods must not block.
 pub trait VotePolicy: Send + Sync + 'static {
     /// Records the stored vote of a group that is starting.
     fn on_group_start(&self, group: GroupId, stored: Option<LeaderEpoch>);
@@ -149,7 +149,7 @@ pub trait VotePolicy: Send + Sync + 'static {
     /// `is_durable` is false, the floor may or may not have been stored.
     fn on_floor_adopted(&self, floor: Hlc, is_durable: bool);
 
-    /// Returns whether this node has finished [recovery](atoll_core::model::consensus::recovery) in the
+    /// Returns whether this node has finished recovery in the
     /// group. Before that, it must not lead, vote or accept entries.
     fn is_recovered(&self, group: GroupId) -> bool;
 

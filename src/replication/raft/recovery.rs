@@ -1,4 +1,4 @@
-//! The Raft operations behind [recovery](atoll_core::model::consensus::recovery) from a rollback:
+//! The Raft operations behind recovery from a rollback:
 //! reporting a replica's state, raising its vote, and detecting that its log has diverged.
 
 use std::collections::BTreeSet;

@@ -6,10 +6,13 @@
 
 use std::time::Duration;
 
-use atoll_client::{Client, ClientError, Config, Credentials, Event, Namespace, RecordKind, Sibling, Start, Stream, WatchOptions, Write};
 use atoll_client::RecordKind::{BoundedCounters, Counters, Flags, Maps, Registers, Sets};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use atoll_client::{
+    Client, ClientError, Config, Credentials, Event, Namespace, RecordKind, Sibling, Start, Stream,
+    WatchOptions, Write,
+};
 use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 

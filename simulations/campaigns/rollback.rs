@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use atoll_core::format::keys::RowKey;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_runtime::env::store::{Family, WriteSet};
+use atoll_runtime::env::store::Family;
 use axum::body::Body;
 use axum::http::Request;
 use parking_lot::Mutex;
@@ -24,6 +24,7 @@ use crate::rng::Rng;
 use crate::runner::params::{DEFAULT_REPLICAS, Faults, RunParams};
 use crate::runner::run::{RESPONSE_TIMEOUT, configure_in};
 use crate::workload::configure;
+use crate::world::disk::DiskImage;
 use crate::world::recorder::Recorder;
 use crate::world::site::Site;
 use crate::world::{CallResult, Gateway, World, time};
@@ -346,7 +347,7 @@ impl Rollback {
         outcome
     }
 
-    fn take_snapshots(&self, world: &mut World, rng: &Rng, sites: &[Site]) -> Vec<(Site, WriteSet)> {
+    fn take_snapshots(&self, world: &mut World, rng: &Rng, sites: &[Site]) -> Vec<(Site, DiskImage)> {
         run_for(world, rng.up_to(Duration::from_secs(3)));
         if self.is_snapshot_offline {
             sites.iter().for_each(|site| world.stop(*site));
@@ -365,7 +366,7 @@ impl Rollback {
     }
 
     /// Stops the nodes and replaces their disks.
-    fn restore(&self, world: &mut World, rng: &Rng, images: &[(Site, WriteSet)], intact: &[Site]) {
+    fn restore(&self, world: &mut World, rng: &Rng, images: &[(Site, DiskImage)], intact: &[Site]) {
         let restored = images.iter().map(|(site, _)| site);
         for site in restored.chain(intact.iter().filter(|_| self.are_intact_nodes_down)) {
             world.crash(*site, rng.below(CRASH_STEPS_MAX));

@@ -14,7 +14,7 @@ use atoll_cluster::state::Continuity;
 use atoll_coordinator::request::Executor;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::consensus::REGION_GROUP;
-use atoll_node::{CommitGate, NodeCore, NodeHooks, NodePorts, ReloadableServer};
+use atoll_node::{CommitGate, NodeCore, NodeHooks, NodePorts, PlacementStorage, ReloadableServer};
 use atoll_replication::maintenance::watch::IgnoreLag;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::Committer;
@@ -32,7 +32,8 @@ use tokio::time::Instant;
 use tower::Service;
 
 use super::chunks::SimChunks;
-use super::disk::{SimCommitter, SimDisk};
+use super::committer::SimCommitter;
+use super::disk::SimDisk;
 use super::gateway::{Incoming, Reply};
 use super::membership::stored_members;
 use super::process::{ExitReason, Machine, ProcessStatus};
@@ -51,6 +52,7 @@ pub type PendingReplies = Arc<Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>>;
 pub struct Boot {
     /// The machine's state at boot time.
     pub machine: Machine,
+    pub placements: Arc<dyn PlacementStorage>,
     pub booted: Moment,
     pub entropy: Arc<dyn Entropy>,
     pub status: Arc<Mutex<ProcessStatus>>,
@@ -174,6 +176,7 @@ impl Boot {
 
     fn publish(&self, core: &NodeCore) {
         self.status.lock().handles = Some(Arc::clone(core.handles()));
+        self.status.lock().engines = Arc::clone(core.placement_engines());
         self.log_event("is serving");
     }
 
@@ -287,9 +290,11 @@ impl Boot {
         let cluster = self.cluster();
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
         let fence = CommitGate::new(committer);
-        let placement = self.machine.placement.as_ref();
         let ports = NodePorts {
-            placements: placement.map(|disk| disk.mount(Arc::new(self.clock()))),
+            placements: self
+                .machine
+                .hosts_placements
+                .then(|| Arc::clone(&self.placements)),
             supervisor: Arc::clone(supervisor),
             clock: Arc::new(self.clock()),
             entropy: Arc::clone(&self.entropy),

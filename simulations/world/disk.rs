@@ -3,25 +3,24 @@
 //! Writes take time and can stall, fail, run out of space or be torn by a crash. A write with an
 //! unknown outcome is reported to the recorder when it becomes visible in the store.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum, encode_sum};
+use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::Key;
 use atoll_core::model::partitions::{DigestSum, RowHasher, hashed_part};
 use atoll_core::model::records::RecordType;
-use atoll_runtime::env::store::{
-    Committer, Completion, Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet,
-};
-use atoll_storage::{ChunkMemory, CommitQueue, FailedWrite, MemoryShards, MemoryStore};
+use atoll_runtime::env::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
+use atoll_storage::{ChunkMemory, FailedWrite, MemoryShards, MemoryStore};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
+use super::placement::PlacementDirectory;
 use super::raft_state::RaftAudit;
-use super::recorder::Recorder;
+use super::recorder::{Events, Recorder};
 use super::site::Site;
 use super::time;
 use super::traps::{Effect, Trap, WritePoint};
@@ -50,6 +49,7 @@ struct State {
     /// A failed write that did reach the disk. It becomes visible when the store is reopened.
     landed: Option<Vec<WriteSet>>,
     stalled_until: Moment,
+    is_full: bool,
     /// Duration of a stall that starts at the next flush.
     flush_stall: Option<Duration>,
     failure: Option<FailedWrite>,
@@ -73,9 +73,17 @@ pub struct SimDisk {
     chunks: Arc<ChunkMemory>,
     pub shards: Arc<MemoryShards>,
     state: Mutex<State>,
-    rng: Rng,
-    speed: DiskSpeed,
+    pub(super) placements: Mutex<PlacementDirectory>,
+    pub(super) rng: Rng,
+    pub(super) speed: DiskSpeed,
     pub recorder: Recorder,
+}
+
+/// A crash-consistent snapshot of the stores on a disk.
+#[derive(Clone)]
+pub struct DiskImage {
+    store: WriteSet,
+    copies: BTreeMap<CopyId, Self>,
 }
 
 /// The effect of a crash on the in-flight write.
@@ -100,6 +108,7 @@ impl SimDisk {
             chunks: Arc::default(),
             shards: Arc::new(MemoryShards::with_latency(speed.write + speed.sync)),
             state: Mutex::default(),
+            placements: Mutex::default(),
             rng,
             speed,
             recorder,
@@ -120,6 +129,45 @@ impl SimDisk {
     pub fn keep_object_data(&mut self, previous: &Self) {
         self.chunks = previous.chunks();
         self.shards = Arc::clone(&previous.shards);
+        for (copy, previous) in previous.copies() {
+            self.create_copy(copy);
+            let disk = self
+                .placements
+                .get_mut()
+                .copies
+                .get_mut(&copy)
+                .and_then(Arc::get_mut);
+            disk.expect("no process has opened the copy")
+                .keep_object_data(&previous);
+        }
+    }
+
+    /// Returns the copies of placements on this disk.
+    pub fn copies(&self) -> BTreeMap<CopyId, Arc<Self>> {
+        self.placements.lock().copies.clone()
+    }
+
+    /// Returns the storage of every engine: this disk, followed by its copies of placements.
+    pub fn with_copies(self: &Arc<Self>) -> Vec<Arc<Self>> {
+        std::iter::once(Arc::clone(self))
+            .chain(self.copies().into_values())
+            .collect()
+    }
+
+    /// Returns the storage of `copy`, which is created if it does not exist.
+    pub(super) fn create_copy(&self, copy: CopyId) -> Arc<Self> {
+        let create = || {
+            let rng = Rng::new(self.rng.below(u64::MAX), "copy of a placement");
+            // The run's recorder would confuse this engine's partitions with the global partitions.
+            let disk = Self::new(self.site, self.speed, rng, Recorder::new(Events::Dropped));
+            let state = self.state.lock();
+            disk.stall_until(state.stalled_until);
+            if state.is_full {
+                disk.mark_full();
+            }
+            Arc::new(disk)
+        };
+        Arc::clone(self.placements.lock().copies.entry(copy).or_insert_with(create))
     }
 
     /// Returns all keys and values in a column family.
@@ -130,19 +178,34 @@ impl SimDisk {
     }
 
     /// Copies the store, as a crash-consistent snapshot of a virtual disk does.
-    pub fn snapshot(&self) -> WriteSet {
-        let mut image = WriteSet::new();
+    pub fn snapshot(&self) -> DiskImage {
+        let mut store = WriteSet::new();
         for family in Family::ALL {
             for (key, value) in self.all(family) {
-                image.put(family, &key, &value);
+                store.put(family, &key, &value);
             }
         }
-        image
+        let copies = self.copies().into_iter();
+        DiskImage {
+            store,
+            copies: copies.map(|(copy, disk)| (copy, disk.snapshot())).collect(),
+        }
+    }
+
+    /// Writes a snapshot to this disk, which must be new.
+    pub fn restore(&self, image: &DiskImage) {
+        let restored = self
+            .memory
+            .write(std::slice::from_ref(&image.store), Durability::Synced);
+        restored.expect("a new disk has no faults");
+        for (copy, image) in &image.copies {
+            self.create_copy(*copy).restore(image);
+        }
     }
 
     /// Returns whether a sync is in progress.
     pub fn is_writing(&self) -> bool {
-        self.state.lock().unsynced.is_some()
+        self.state.lock().unsynced.is_some() || self.copies().values().any(|copy| copy.is_writing())
     }
 
     /// Makes the disk run out of space.
@@ -150,12 +213,20 @@ impl SimDisk {
         self.memory.mark_full();
         self.chunks.mark_full();
         self.shards.mark_full();
+        self.state.lock().is_full = true;
+        for copy in self.copies().values() {
+            copy.mark_full();
+        }
     }
 
     pub fn clear_full(&self) {
         self.memory.clear_full();
         self.chunks.clear_full();
         self.shards.clear_full();
+        self.state.lock().is_full = false;
+        for copy in self.copies().values() {
+            copy.clear_full();
+        }
     }
 
     /// Injects a stray row by copying an existing row to a new key. The node must be down.
@@ -243,6 +314,9 @@ impl SimDisk {
 
     /// Blocks writes until `moment`.
     pub fn stall_until(&self, moment: Moment) {
+        for copy in self.copies().values() {
+            copy.stall_until(moment);
+        }
         let mut state = self.state.lock();
         state.stalled_until = state.stalled_until.max(moment);
     }
@@ -313,6 +387,7 @@ impl SimDisk {
     /// Simulates a power loss. The in-flight write is persisted, torn or lost, and a random prefix
     /// of the deferred writes survives.
     pub fn crash(&self) -> CrashedWrite {
+        self.placements.lock().lose_power();
         let (unsynced, landed, deferred) = {
             let mut state = self.state.lock();
             state.failure = None;
@@ -402,7 +477,7 @@ impl SimDisk {
         tokio::time::sleep(time).await;
     }
 
-    async fn simulate_write_latency(&self, sets: &[WriteSet], durability: Durability) {
+    pub(super) async fn simulate_write_latency(&self, sets: &[WriteSet], durability: Durability) {
         let is_flush = durability == Durability::Synced && sets.iter().any(|set| set.iter().count() == 0);
         let stall = self.state.lock().flush_stall.take_if(|_| is_flush);
         if let Some(duration) = stall {
@@ -493,62 +568,9 @@ impl Store for SimDisk {
     }
 }
 
-/// The committer of one process. Uses the production group commit queue with simulated disk
-/// latency.
-pub struct SimCommitter {
-    queue: CommitQueue,
-    arrived: Notify,
-    disk: Arc<SimDisk>,
-}
-
-impl SimCommitter {
-    /// Creates a committer. The caller must spawn [`run`](Self::run).
-    pub fn new(disk: Arc<SimDisk>) -> Self {
-        Self {
-            queue: CommitQueue::default(),
-            arrived: Notify::new(),
-            disk,
-        }
-    }
-
-    /// Writes queued batches. Never returns.
-    pub async fn run(self: Arc<Self>) {
-        let disk = self.disk.as_ref();
-        loop {
-            let Some(mut batch) = self.queue.take() else {
-                self.arrived.notified().await;
-                continue;
-            };
-            disk.simulate_write_latency(batch.sets(), batch.durability())
-                .await;
-            let result = batch.write(disk);
-            if disk.is_powered_off() {
-                return std::future::pending().await;
-            }
-            // Leave a window for a crash between the write and its acknowledgment.
-            if disk.rng.percent(10) {
-                tokio::time::sleep(disk.rng.up_to(disk.speed.sync)).await;
-            }
-            batch.complete(disk, &result);
-        }
-    }
-}
-
-impl Committer for SimCommitter {
-    fn submit(&self, set: WriteSet, durability: Durability, done: Completion) {
-        self.queue.submit(set, durability, done);
-        self.arrived.notify_one();
-    }
-
-    fn batch_in_flight(&self) -> Option<u64> {
-        self.queue.batch_in_flight()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::recorder::Events;
 
     fn disk(seed: u64) -> SimDisk {
         let speed = DiskSpeed {

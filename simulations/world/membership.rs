@@ -8,11 +8,11 @@ use atoll_core::format::keys::raft;
 use atoll_core::format::raft::{StoredApplied, StoredMembers, decode_applied};
 use atoll_core::model::consensus::{Layout, MemberId};
 use atoll_core::model::ids::{PartitionCount, PartitionId, RegionId};
-use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
+use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::read_split_level;
 
 use super::World;
-use super::disk::SimDisk;
+use super::disk::{DiskImage, SimDisk};
 use super::raft_state::stored_identity;
 use super::site::Site;
 use crate::rng::Rng;
@@ -124,15 +124,13 @@ impl World {
     }
 
     /// Replaces the disk of a stopped machine with a [snapshot](SimDisk::snapshot).
-    pub fn restore_disk(&mut self, site: Site, image: &WriteSet) {
+    pub fn restore_disk(&mut self, site: Site, image: &DiskImage) {
         self.replace_disk(site);
-        let store = self.machine(site).disk.contents();
-        let restored = store.write(std::slice::from_ref(image), Durability::Synced);
-        restored.expect("a new disk has no faults");
+        self.machine(site).disk.restore(image);
     }
 
     /// Restores the store of a stopped machine from a snapshot, and keeps its chunks and shards.
-    pub fn restore_data_directory(&mut self, site: Site, image: &WriteSet) {
+    pub fn restore_data_directory(&mut self, site: Site, image: &DiskImage) {
         let previous = Arc::clone(&self.machine(site).disk);
         self.restore_disk(site, image);
         let disk = Arc::get_mut(&mut self.node_mut(site).machine.disk);

@@ -8,6 +8,7 @@
 
 mod boot;
 mod chunks;
+mod committer;
 pub mod disk;
 mod gateway;
 mod membership;
@@ -29,6 +30,7 @@ use std::time::Duration;
 use atoll_cluster::EngineState;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::RegionId;
+use atoll_node::internals::PlacementEngine;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
@@ -38,7 +40,6 @@ pub use self::membership::Membership;
 use self::disk::{CrashedWrite, DiskSpeed, SimDisk};
 use self::gateway::Endpoints;
 use self::network::{Fabric, Paths};
-use self::placement::PlacementDisk;
 use self::process::{ExitReason, Machine, Process, ProcessStatus};
 use self::recorder::{Events, Recorder};
 use self::site::{Site, sites_of};
@@ -121,9 +122,7 @@ impl World {
                 // Only a joining region's configuration lists that region.
                 cluster: Arc::clone(cluster.region(&site.region).map_or(&machines, |_| &cluster)),
                 disk: Arc::new(SimDisk::new(site, params.disk, rng, recorder.clone())),
-                placement: params
-                    .has_placement
-                    .then(|| Arc::new(PlacementDisk::new(site, params))),
+                hosts_placements: params.has_placement,
                 cold: cold.get(&site.region).cloned(),
                 clock: Arc::default(),
                 fabric: fabric.clone(),
@@ -210,6 +209,12 @@ impl World {
     /// Returns a node's shared handles, or `None` if the node is not serving.
     pub fn handles(&self, site: Site) -> Option<Arc<EngineState>> {
         self.with_status(site, |status| status.handles.clone()).flatten()
+    }
+
+    /// Returns the placement engines that run on a node, sorted by name.
+    pub fn placement_engines(&self, site: Site) -> Vec<Arc<PlacementEngine>> {
+        self.with_status(site, |status| status.engines.running())
+            .unwrap_or_default()
     }
 
     pub fn is_serving(&self, site: Site) -> bool {

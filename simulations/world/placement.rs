@@ -1,9 +1,12 @@
-//! Storage for the engine of a placement. A run has at most one placement, whose regions are fixed.
+//! Storage for the engines of placements. Each copy is a [`SimDisk`] within the machine's disk, and
+//! shares its power losses, stalls, free space and snapshots.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
 use atoll_cluster::state::Continuity;
@@ -14,57 +17,86 @@ use atoll_runtime::env::Clock;
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::{ExpectedIdentity, MemoryShards, bump_incarnation, check_or_create};
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 
 use super::chunks::SimChunks;
-use super::disk::{CrashedWrite, SimCommitter, SimDisk};
-use super::recorder::{Events, Recorder};
-use super::site::Site;
-use crate::rng::Rng;
-use crate::runner::params::RunParams;
+use super::committer::SimCommitter;
+use super::disk::{CrashedWrite, SimDisk};
 
-/// A machine's copy of the placement, which persists across restarts.
-pub struct PlacementDisk {
-    site: Site,
-    disk: Arc<SimDisk>,
-    copy: Mutex<Option<CopyId>>,
-    has_torn_tail: AtomicBool,
+const PATH: &str = "simulated";
+
+/// The `placements` directory of a disk.
+#[derive(Default)]
+pub(super) struct PlacementDirectory {
+    pub(super) copies: BTreeMap<CopyId, Arc<SimDisk>>,
+    /// Copies with a torn write that no process has handled.
+    torn: Vec<CopyId>,
 }
 
-impl PlacementDisk {
-    pub fn new(site: Site, params: &RunParams) -> Self {
-        let rng = Rng::new(params.seed, &format!("placement disk of {site}"));
-        // The run's recorder would confuse this engine's partitions with the global partitions.
-        let recorder = Recorder::new(Events::Dropped);
+impl PlacementDirectory {
+    pub(super) fn lose_power(&mut self) {
+        for (copy, disk) in &self.copies {
+            if disk.crash() == CrashedWrite::Torn && disk.site.is_single_node {
+                self.torn.push(*copy);
+            }
+        }
+    }
+
+    fn clear_torn_tail(&mut self, copy: CopyId) {
+        self.torn.retain(|torn| *torn != copy);
+    }
+}
+
+/// A copy that a process has opened. It stays open during a configuration reload.
+struct OpenCopy {
+    supervisor: Arc<Supervisor>,
+    committer: Arc<SimCommitter>,
+    committing: JoinHandle<()>,
+    chunks: Arc<SimChunks>,
+    continuity: Arc<Continuity>,
+    is_replica_id_confirmed: Arc<AtomicBool>,
+}
+
+/// The placement storage of one process.
+pub struct Mounted {
+    disk: Arc<SimDisk>,
+    clock: Arc<dyn Clock>,
+    open: Mutex<BTreeMap<CopyId, OpenCopy>>,
+}
+
+impl Mounted {
+    pub fn new(disk: Arc<SimDisk>, clock: Arc<dyn Clock>) -> Self {
         Self {
-            site,
-            disk: Arc::new(SimDisk::new(site, params.disk, rng, recorder)),
-            copy: Mutex::default(),
-            has_torn_tail: AtomicBool::new(false),
-        }
-    }
-
-    pub fn lose_power(&self) {
-        if self.disk.crash() == CrashedWrite::Torn && self.site.is_single_node {
-            self.has_torn_tail.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Starts the storage of a new process. Must be called in that process's runtime.
-    pub fn mount(self: &Arc<Self>, clock: Arc<dyn Clock>) -> Arc<dyn PlacementStorage> {
-        let committer = Arc::new(SimCommitter::new(Arc::clone(&self.disk)));
-        tokio::spawn(Arc::clone(&committer).run());
-        Arc::new(Mounted {
-            stored: Arc::clone(self),
-            committer,
+            disk,
             clock,
+            open: Mutex::default(),
+        }
+    }
+
+    fn open_copy(&self, copy: CopyId, expected: &ExpectedIdentity) -> Result<OpenCopy, StartError> {
+        let disk = self.disk.create_copy(copy);
+        let path = Path::new(PATH);
+        let is_torn = self.disk.placements.lock().torn.contains(&copy);
+        let continuity = match atoll_storage::read(disk.as_ref(), path)? {
+            None => Continuity::new_store(),
+            Some(_) if is_torn => Continuity::torn_log(),
+            Some(_) => Continuity::default(),
+        };
+        check_or_create(disk.as_ref(), path, expected)?;
+        if is_torn {
+            bump_incarnation(disk.as_ref(), path, expected.now, None)?;
+            self.disk.placements.lock().clear_torn_tail(copy);
+        }
+        let committer = Arc::new(SimCommitter::new(Arc::clone(&disk)));
+        Ok(OpenCopy {
+            supervisor: Arc::new(Supervisor::root(format!("{}/{}", expected.node, copy.name))),
+            committing: tokio::spawn(Arc::clone(&committer).run()),
+            committer,
+            chunks: Arc::new(SimChunks::open(&disk, Arc::clone(&self.clock))),
+            continuity: Arc::new(continuity),
+            is_replica_id_confirmed: Arc::default(),
         })
     }
-}
-
-struct Mounted {
-    stored: Arc<PlacementDisk>,
-    committer: Arc<SimCommitter>,
-    clock: Arc<dyn Clock>,
 }
 
 #[async_trait]
@@ -75,51 +107,50 @@ impl PlacementStorage for Mounted {
         config: &ClusterConfig,
         _: &mut NodeHooks,
     ) -> Result<EngineStorage, StartError> {
-        let PlacementDisk {
-            site,
-            disk,
-            has_torn_tail,
-            ..
-        } = self.stored.as_ref();
-        *self.stored.copy.lock() = Some(copy);
-        let path = Path::new("simulated");
         let expected = ExpectedIdentity {
             cluster: config.cluster,
-            region: site.region,
-            node: site.node,
+            region: self.disk.site.region,
+            node: self.disk.site.node,
             partitions: config.partitions,
             now: self.clock.now(),
         };
-        let continuity = match atoll_storage::read(disk.as_ref(), path)? {
-            Some(_) => Continuity::default(),
-            None => Continuity::new_store(),
+        let mut copies = self.open.lock();
+        let open = match copies.entry(copy) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(self.open_copy(copy, &expected)?),
         };
-        let mut identity = check_or_create(disk.as_ref(), path, &expected)?;
-        if has_torn_tail.swap(false, Ordering::Relaxed) {
-            identity = bump_incarnation(disk.as_ref(), path, expected.now, None)?;
-        }
+        let disk = self.disk.create_copy(copy);
         Ok(EngineStorage {
-            identity,
-            supervisor: Arc::new(Supervisor::root(site.node)),
-            store: Arc::<SimDisk>::clone(disk),
-            committer: Arc::<SimCommitter>::clone(&self.committer),
-            chunks: Arc::new(SimChunks::open(disk, Arc::clone(&self.clock))),
+            identity: check_or_create(disk.as_ref(), Path::new(PATH), &expected)?,
+            supervisor: Arc::clone(&open.supervisor),
+            store: Arc::<SimDisk>::clone(&disk),
+            committer: Arc::<SimCommitter>::clone(&open.committer),
+            chunks: Arc::<SimChunks>::clone(&open.chunks),
             shards: Arc::<MemoryShards>::clone(&disk.shards),
             scratch: std::env::temp_dir(),
-            continuity: Arc::new(continuity),
-            is_replica_id_confirmed: Arc::default(),
+            continuity: Arc::clone(&open.continuity),
+            is_replica_id_confirmed: Arc::clone(&open.is_replica_id_confirmed),
             new_incarnation: false,
         })
     }
 
     async fn list(&self) -> io::Result<Vec<CopyId>> {
-        Ok(Vec::from_iter(*self.stored.copy.lock()))
+        Ok(self.disk.copies().into_keys().collect())
     }
 
     async fn delete(&self, copy: CopyId) -> io::Result<()> {
-        panic!(
-            "{} deleted {copy}, although its region is still in the placement",
-            self.stored.site
-        )
+        let open = self.open.lock().remove(&copy);
+        if let Some(open) = open {
+            open.supervisor.stop().await;
+            open.committing.abort();
+        }
+        self.disk.sync_file().await;
+        let mut directory = self.disk.placements.lock();
+        directory.copies.remove(&copy);
+        directory.clear_torn_tail(copy);
+        let recorder = &self.disk.recorder;
+        recorder.event(format_args!("{} deleted the copy {copy}", self.disk.site));
+        recorder.reached("copy of a placement deleted");
+        Ok(())
     }
 }

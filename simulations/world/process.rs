@@ -6,6 +6,7 @@ use std::sync::Arc;
 use atoll_cluster::EngineState;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::FeatureLevel;
+use atoll_node::internals::Engines;
 use atoll_storage::MemoryCold;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Runtime;
@@ -16,9 +17,9 @@ use super::boot::{Boot, PendingReplies};
 use super::disk::{CrashedWrite, SimDisk};
 use super::gateway::Incoming;
 use super::network::Fabric;
-use super::placement::PlacementDisk;
+use super::placement::Mounted;
 use super::site::Site;
-use super::time::{self, Anchor, SimClock};
+use super::time::{self, Anchor, ProcessClock, SimClock};
 use crate::evidence::Moment;
 use crate::rng::Rng;
 
@@ -31,7 +32,8 @@ pub struct Machine {
     pub site: Site,
     pub cluster: Arc<ClusterConfig>,
     pub disk: Arc<SimDisk>,
-    pub placement: Option<Arc<PlacementDisk>>,
+    /// Whether the node runs the engines of placements.
+    pub hosts_placements: bool,
     /// The region's cold store, if it has one.
     pub cold: Option<Arc<MemoryCold>>,
     pub clock: Arc<SimClock>,
@@ -49,9 +51,6 @@ pub struct Machine {
 impl Machine {
     /// Simulates a power loss and returns its effect on the in-flight write.
     pub fn lose_power(&mut self) -> CrashedWrite {
-        if let Some(placement) = &self.placement {
-            placement.lose_power();
-        }
         let crashed_write = self.disk.crash();
         // In a multi-node region, a torn write is equivalent to a lost write: it was never
         // acknowledged, and the other replicas have all committed entries.
@@ -72,6 +71,7 @@ pub enum ExitReason {
 pub struct ProcessStatus {
     /// The node's handles, or `None` if it is not serving.
     pub handles: Option<Arc<EngineState>>,
+    pub engines: Arc<Engines>,
     /// The active configuration.
     pub cluster: Arc<ClusterConfig>,
     /// Number of configuration reloads.
@@ -104,11 +104,17 @@ impl Process {
         let (reload, reloads) = mpsc::unbounded_channel();
         let status = Arc::new(Mutex::new(ProcessStatus {
             handles: None,
+            engines: Arc::default(),
             cluster: Arc::clone(&machine.cluster),
             reloads: 0,
             exit: None,
         }));
+        let clock = ProcessClock {
+            clock: Arc::clone(&machine.clock),
+            booted: anchor.booted,
+        };
         let boot = Boot {
+            placements: Arc::new(Mounted::new(Arc::clone(&machine.disk), Arc::new(clock))),
             machine: machine.clone(),
             booted: anchor.booted,
             entropy: Arc::new(rng.into_entropy()),

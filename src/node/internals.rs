@@ -2,7 +2,7 @@
 
 pub use crate::bootstrap::{Joined, join_region, prepare_store};
 pub use crate::metrics::workers::render_workers;
-pub use crate::placements::PlacementEngine;
+pub use crate::placements::{Engines, PlacementEngine};
 pub use crate::ports::NodePorts;
 pub use crate::start_error::StartError;
 pub use atoll_api::{ConnectionLimits, Server};

@@ -128,7 +128,7 @@ impl NodeCore {
     }
 
     /// Returns the engines of placements.
-    pub fn placement_engines(&self) -> &Engines {
+    pub fn placement_engines(&self) -> &Arc<Engines> {
         &self.engines
     }
 

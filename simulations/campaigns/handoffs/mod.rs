@@ -90,7 +90,7 @@ pub fn params_with_nodes(seed: u64, nodes: u64) -> RunParams {
         lanes: 4,
         loss_permille: *rng.pick(&[10, 50, 50]),
         delay_ms: (10, rng.between(30, 80)),
-        // A simulated disk replacement does not include the stores of placements.
+        // The swarm campaign combines placements with node changes.
         churn: drawn.churn.filter(|_| !has_placement),
         faults: Faults {
             crash: rng.sometimes(40, 1),

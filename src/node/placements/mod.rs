@@ -12,6 +12,6 @@ mod storage;
 
 pub(super) use disk::DiskStorage;
 pub use engine::PlacementEngine;
-pub(crate) use host::Engines;
+pub use host::Engines;
 pub(crate) use host::{HostParts, PlacementHost};
 pub use storage::{EngineStorage, PlacementStorage};

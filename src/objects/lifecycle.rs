@@ -11,6 +11,7 @@ use std::time::Duration;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::{GroupTable, NodeIdentity};
 use atoll_core::config::ObjectsOptions;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::objects::bucket::{
@@ -260,6 +261,7 @@ impl Lifecycle {
     /// Applies lifecycle rules to the next page of a bucket's listing. Covers only the partitions
     /// that this node leads. Returns whether more pages remain.
     async fn scan_next_page(&self, walk: &mut Walk) -> Result<bool, RequestError> {
+        inject_bug!(ExpireByLocalClock, walk.now = self.clock.local_time());
         // Reload the settings for each page, because they can change during the scan.
         let config = self.namespaces.get(&walk.bucket);
         let is_home = config.home_region == Some(self.identity.region);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_core::format::namespace::StoredSetting;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::namespaces::NamespaceConfiguration;
@@ -66,6 +67,7 @@ impl Buckets {
         deleted: Arc<Bucket>,
         subrequests: Subrequests<'_>,
     ) -> Result<(), RequestError> {
+        inject_bug!(CheckEmptyOnce, return Ok(()));
         let deadline = Instant::now() + EMPTY_CHECK_TIMEOUT;
         // A region that has confirmed the deletion accepts no more writes.
         let confirming = self

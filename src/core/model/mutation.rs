@@ -215,6 +215,34 @@ pub enum Mutation {
     DecideLocksLocally,
     /// A retention period ends according to the local clock alone.
     EndLockByLocalClock,
+    /// An erasure does not wait until the replication log is redacted.
+    ErasureSkipsLogs,
+    /// An erasure leaves the chunks of erased objects to the garbage collector.
+    ErasureSkipsChunks,
+    /// An erasure completes without rewriting the database files.
+    ErasureSkipsCompaction,
+    /// A region's erasure cutoff also covers the later writes that it has received from the origin.
+    EraseLaterWrites,
+    /// The rows of a dropped namespace are never deleted.
+    KeepDroppedRows,
+    /// Reads ignore drops and use the first generation of a namespace.
+    ReadDroppedGeneration,
+    /// A bucket stays deleted although an object was written during its deletion.
+    CheckEmptyOnce,
+    /// Lifecycle rules are evaluated at the time of the local wall clock.
+    ExpireByLocalClock,
+    /// A noncurrent version's age counts from its creation instead of from its replacement.
+    NoncurrentSinceCreation,
+    /// Values with a TTL are purged at the time of the local wall clock.
+    PurgeByLocalClock,
+    /// A multipart upload is completed or aborted without checking that it is still in progress.
+    FinishUploadTwice,
+    /// The retry of a successful `CompleteMultipartUpload` request is rejected.
+    ForgetCompletion,
+    /// Removing the current version of an object does not make the previous version current.
+    ForgetOlderVersions,
+    /// The last object version to arrive becomes current, regardless of its timestamp.
+    LastVersionIsCurrent,
     /// A retired pack is deleted at once, without waiting for nodes to fetch the chunks they use.
     DeletePackWithoutSurvey,
     /// The sweep deletes the shards of a pack that is still being written.

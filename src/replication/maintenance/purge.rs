@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use atoll_cluster::state::{GroupTable, LocalReplica, PartitionTable, PartitionView, PeerRegions};
 use atoll_cluster::tables::iam::PENDING_ERASURES;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::{MemberVector, Stability, VersionVector, are_predecessors_stable};
 use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::{PartitionId, RegionId};
@@ -95,6 +96,7 @@ impl Purger {
     /// A purge cannot be undone, so the clock of another region must confirm the time. Otherwise a
     /// partitioned region with a fast clock would destroy values that have not expired.
     fn expired_through(&self) -> WallTime {
+        inject_bug!(PurgeByLocalClock, return self.clock.local_time());
         let tick = self.clock.tick();
         let timeout_ms = self.peers.timeout_ms();
         let now = self.clock.passed_time();

@@ -21,6 +21,7 @@ use atoll_coordinator::namespaces::{Bindings, store_settings};
 use atoll_coordinator::request::{Admitter, Executor};
 use atoll_core::format::keys::{KeyRange, RowKey};
 use atoll_core::format::values;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::{Namespace, PartitionId};
@@ -117,6 +118,7 @@ impl DroppedData {
     /// Deletes the dropped records that are stored under `stored` in one partition. In the system
     /// namespace, these are the settings of dropped generations.
     async fn delete(&self, stored: &Namespace, partition: PartitionId) -> Result<(), RequestError> {
+        inject_bug!(KeepDroppedRows, return Ok(()));
         let namespaces = Arc::clone(&self.namespaces);
         let deletion = move |id: RowId, row: &Row| {
             let is_dropped =

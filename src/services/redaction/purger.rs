@@ -14,6 +14,7 @@ use atoll_cluster::state::{GroupTable, NodeIdentity};
 use atoll_coordinator::request::Replicas;
 use atoll_core::format::keys::staging::Staged;
 use atoll_core::format::keys::{ConflictLogKey, KeyRange, RowKey};
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{LogIndex, Namespace, PartitionId};
 use atoll_core::model::objects::{ChunkId, ChunkOwner, Remainder, Uptime};
@@ -188,6 +189,7 @@ impl ErasurePurger {
         owners: &Arc<BTreeSet<ChunkOwner>>,
         round: &mut Round,
     ) -> Result<Blocker, Failure> {
+        inject_bug!(ErasureSkipsChunks, return Ok(None));
         self.chunks.sweeps.add_erased(owners);
         round.owners = Some(Arc::clone(owners));
         let replicas = Box::pin(self.sweeper.remove_unreferenced(owners, &mut round.chunks)).await?;
@@ -277,6 +279,7 @@ impl ErasurePurger {
         barriers: &ErasureVectors,
         round: &mut Round,
     ) -> Result<bool, Failure> {
+        inject_bug!(ErasureSkipsLogs, return Ok(true));
         let waited = round.deleted_at.get_or_insert_with(Instant::now).elapsed();
         let readers = self.awaited_readers(job, waited)?;
         let deadline = Instant::now() + REDACTION_TIME_MAX;
@@ -461,7 +464,11 @@ impl ErasurePurger {
             to: RowKey::partition_range(last).to,
         };
         self.chunks.stored().shred().await?;
-        self.database.run(move |store| store.shred(&rows)).await??;
+        let shred = move |store: &dyn Store| {
+            inject_bug!(ErasureSkipsCompaction, return Ok(()));
+            store.shred(&rows)
+        };
+        self.database.run(shred).await??;
         let completed = markers(finished.iter().map(|erasure| erasure.id));
         self.records.commit_locally(completed).await?;
         for erasure in finished {

@@ -8,11 +8,12 @@
 
 use std::sync::Arc;
 
+use atoll_core::inject_bug;
 use atoll_core::model::ids::{Key, SubKey};
 use atoll_core::model::objects::object::{NULL_VERSION, ObjectVersion, UPLOAD, pair_bytes};
 use atoll_core::model::request::{Operation, Precondition};
 use atoll_core::model::results::{ObjectView, UploadPartView};
-use atoll_core::model::{RequestError, limits};
+use atoll_core::model::{RequestError, limits, mutation};
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, Checksum, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, ETag,
@@ -36,6 +37,16 @@ use crate::s3::security::acl;
 
 /// Sentinel entity tag for an upload that only the bucket's home region may complete.
 const HOME_ONLY_ETAG: &str = "home";
+
+/// Returns the minimum size of every part except the last. A simulation accepts any part that is
+/// stored in chunks, because hashing full-sized parts would dominate its CPU time.
+fn part_bytes_min() -> u64 {
+    if mutation::is_simulating() {
+        limits::OBJECT_INLINE_BYTES_MAX as u64 + 1
+    } else {
+        limits::UPLOAD_PART_BYTES_MIN
+    }
+}
 
 /// Validates the client's part list, which must be in ascending order, and returns the matching
 /// uploaded parts.
@@ -82,7 +93,7 @@ fn select_parts(
     }
     let (_, all_but_last) = selected.split_last().unzip();
     let mut large = all_but_last.unwrap_or_default().iter();
-    if large.any(|part| part.size < limits::UPLOAD_PART_BYTES_MIN) {
+    if large.any(|part| part.size < part_bytes_min()) {
         let detail = "your proposed upload is smaller than the minimum allowed size: every part except \
              the last must be at least 5 MiB";
         return Err(error(S3ErrorCode::EntityTooSmall, detail));
@@ -386,7 +397,8 @@ impl<'a> UploadFinalizer<'a> {
     fn removal(&self) -> Result<[(Precondition, Operation); 2], S3Error> {
         let head = row(self.id, HEAD_ROW)?;
         let others = self.rows.iter().filter(|row| **row != head).cloned().collect();
-        let is_same = Precondition::Matches(vec![self.upload.object.etag.clone()]);
+        let mut is_same = Precondition::Matches(vec![self.upload.object.etag.clone()]);
+        inject_bug!(FinishUploadTwice, is_same = Precondition::None);
         let removals = [(is_same, vec![head]), (Precondition::None, others)];
         Ok(removals.map(|(condition, remove)| {
             let set = Vec::new();
@@ -451,6 +463,7 @@ async fn replay_completion(
     requested: &[CompletedPart],
     input: CompleteMultipartUploadInput,
 ) -> Result<Option<S3Response<CompleteMultipartUploadOutput>>, S3Error> {
+    inject_bug!(ForgetCompletion, return Ok(None));
     let etags: Option<Vec<&str>> = requested
         .iter()
         .map(|part| part.e_tag.as_ref().map(ETag::value))

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use atoll_core::format::{agreement, namespace};
+use atoll_core::inject_bug;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::namespaces::Generations;
 use atoll_core::model::records::RecordId;
@@ -24,6 +25,7 @@ impl NamespaceCatalog {
     /// Returns the name under which a namespace's current rows and usage are stored. The usage of
     /// a whole tenant has no generation: it includes dropped data until that data is reclaimed.
     pub fn stored_name(&self, namespace: &Namespace) -> Namespace {
+        inject_bug!(ReadDroppedGeneration, return namespace.clone());
         if namespace.is_whole_tenant() {
             namespace.clone()
         } else {

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crate::inject_bug;
 use crate::model::limits;
 use crate::model::objects::storage_class::StorageClass;
 use crate::model::records::rows::ObjectSummary;
@@ -222,6 +223,10 @@ impl<'a> ExpirationCandidate<'a> {
 
     /// Returns whether an action for noncurrent versions applies to this version.
     fn is_due(&self, action: NoncurrentExpiration, day: Day, now: WallTime) -> bool {
+        inject_bug!(NoncurrentSinceCreation, {
+            let due = day.midnight_after(self.version.version.hlc.wall(), action.days);
+            return self.newer >= action.retained && self.noncurrent_since.is_some() && due <= now;
+        });
         // `>=`: newer versions already fill the retention count.
         self.newer >= action.retained
             && self

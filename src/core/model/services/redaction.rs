@@ -15,6 +15,7 @@ use std::str::FromStr;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::VersionVector;
 use crate::model::cluster::placement::PlacementId;
 use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, PartitionId, RegionId};
@@ -299,6 +300,7 @@ impl PendingErasure {
     /// followed the request.
     #[must_use]
     pub fn cutoff_from(&self, region: RegionId, mut vectors: ErasureVectors) -> ErasureVectors {
+        inject_bug!(EraseLaterWrites, return vectors);
         vectors.retain(|partition, vector| {
             if region != self.job.origin {
                 *vector = vector.iter().filter(|dot| dot.replica.region == region).collect();

@@ -4,6 +4,7 @@
 
 use std::ops::Bound;
 
+use crate::inject_bug;
 use crate::model::objects::object::{is_version, null_version};
 use crate::model::records::overlay::{RowSource, Workspace};
 use crate::model::records::record::{RecordId, RowId};
@@ -47,7 +48,7 @@ impl<S: RowSource> Workspace<'_, S> {
         };
         let current = self.current_version(&id.record)?;
         let changed = row.and_then(|row| ObjectSummary::from_row(part, row));
-        let rest = match &current {
+        let mut rest = match &current {
             Some(current) if current.id == *part => {
                 // A row that is at least as new as before is still the newest. Newer versions sort
                 // first.
@@ -60,6 +61,7 @@ impl<S: RowSource> Workspace<'_, S> {
             }
             other => other.clone(),
         };
+        inject_bug!(LastVersionIsCurrent, rest = rest.filter(|_| changed.is_none()));
         let newest = ObjectSummary::newest(changed.into_iter().chain(rest));
         if newest != current {
             let entry = self.summary(&id.record, |source| source.summary(&id.record))?;
@@ -74,6 +76,7 @@ impl<S: RowSource> Workspace<'_, S> {
     /// Returns the newest version of an object, ignoring row `id`. That row must have held the
     /// object's newest version until now.
     pub(super) fn newest_excluding(&self, id: &RowId) -> Result<Option<ObjectSummary>, S::Error> {
+        inject_bug!(ForgetOlderVersions, return Ok(None));
         let record = &id.record;
         let rows = &self.overlay.rows;
         let summarize = |id: &RowId, row: &Row| ObjectSummary::from_row(id.sub_key.as_ref()?, row);

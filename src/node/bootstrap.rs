@@ -19,6 +19,7 @@ use atoll_core::format::keys::{meta, raft};
 use atoll_core::format::raft::{
     StoredApplied, StoredLogId, StoredMembers, decode_applied, encode_applied, encode_log_id,
 };
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::consensus::{
     BootstrapState, Layout, LocalMembership, MemberId, NodeRole, REGION_GROUP, RaftIndex, RaftNodeId,
@@ -147,6 +148,15 @@ pub async fn prepare_store(
     }
     let node_count = cluster.region(&identity.region)?.nodes().len();
     if !has_data {
+        inject_bug!(
+            EmptyAdoptedDisks,
+            for bucket in 0..=u8::MAX {
+                let ids = ports.shards.list(bucket).await.unwrap_or_default();
+                for id in ids {
+                    let _ = ports.shards.remove(id).await;
+                }
+            }
+        );
         mark_for_resync(cluster, ports, seed, node_count).await?;
     }
     if node_count == 1 || (!has_data && first_nodes > 1) {

@@ -1,6 +1,7 @@
 //! Derives a list of problems and their remedies from a node's status.
 
 use atoll_client::admin::health::HealthProblem;
+use atoll_core::inject_bug;
 
 use crate::health::overview::NodeReachability;
 use crate::health::status::StatusView;
@@ -106,6 +107,13 @@ pub fn problems(status: &StatusView) -> Vec<HealthProblem> {
         problems.push(HealthProblem { summary, remedy });
     };
     for reason in &status.reasons {
+        inject_bug!(
+            AdviseRestoreForCorruptNode,
+            if reason.contains("corrupted data") {
+                add(reason.clone(), "Restore a backup.");
+                continue;
+            }
+        );
         let known = REMEDIES.iter().find(|(phrase, _)| reason.contains(phrase));
         add(reason.clone(), known.map_or(FALLBACK, |(_, remedy)| remedy));
     }

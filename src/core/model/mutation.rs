@@ -251,6 +251,18 @@ pub enum Mutation {
     SweepUnknownShards,
     /// The safety check for stopping or destroying a node ignores object data.
     CheckOnlyRows,
+    /// A membership change is reported as complete before the object data is rebuilt.
+    SettleBeforeRebuild,
+    /// A drain is reported as complete as soon as it is committed.
+    DrainReportsEarly,
+    /// A node with a new data directory deletes the shards on its object disks.
+    EmptyAdoptedDisks,
+    /// Deletes may not use the disk reserve.
+    FullDiskRejectsDeletes,
+    /// The status advises restoring a backup when a single node is corrupt.
+    AdviseRestoreForCorruptNode,
+    /// A finalization succeeds as soon as one node has started it.
+    FinalizeReportsEarly,
     /// An upgraded node writes its newest formats before the upgrade is finalized.
     UseFormatBeforeFinalize,
     /// An upgrade is finalized without the nodes that are unreachable.

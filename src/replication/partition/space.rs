@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use atoll_core::format::access_key;
+use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::object::ObjectValue;
 use atoll_core::model::partitions::ResyncStep;
@@ -99,6 +100,7 @@ fn system_share(record: &RecordId) -> ReserveShare {
 }
 
 fn is_deleting_operation(operation: &Operation) -> bool {
+    inject_bug!(FullDiskRejectsDeletes, return false);
     match operation {
         Operation::DeleteRegister { .. }
         | Operation::ResetCounter

@@ -182,6 +182,7 @@ impl Upgrades {
             self.region_table
                 .raise_level(LevelState::requiring(level))
                 .await?;
+            inject_bug!(FinalizeReportsEarly, return Ok(()));
             let mut retrier = RetryPolicy::every(RETRY_INTERVAL).start();
             while !self.activate().await? {
                 retrier.pause().await;

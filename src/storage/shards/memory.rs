@@ -26,11 +26,13 @@ pub struct MemoryShards {
     shards: Mutex<BTreeMap<ShardId, (Option<Bytes>, ShardState)>>,
     descriptions: Mutex<BTreeMap<ShardId, PackDescription>>,
     is_full: AtomicBool,
+    /// Whether a full disk still accepts the shards of new stripes.
+    has_reserve: AtomicBool,
     used_percent: Mutex<u64>,
     /// Reads and probes block while a test holds the write lock.
     pub stall: tokio::sync::RwLock<()>,
     /// Duration of a write.
-    latency: Duration,
+    latency: Mutex<Duration>,
 }
 
 impl MemoryShards {
@@ -42,7 +44,7 @@ impl MemoryShards {
     #[must_use]
     pub fn with_latency(latency: Duration) -> Self {
         Self {
-            latency,
+            latency: Mutex::new(latency),
             ..Self::default()
         }
     }
@@ -91,7 +93,19 @@ impl MemoryShards {
         self.is_full.store(true, Ordering::Relaxed);
     }
 
+    /// Simulates a disk on which only the reserve is free.
+    pub fn fill_to_reserve(&self) {
+        self.mark_full();
+        self.has_reserve.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets the duration of a write.
+    pub fn set_latency(&self, latency: Duration) {
+        *self.latency.lock() = latency;
+    }
+
     pub fn clear_full(&self) {
+        self.has_reserve.store(false, Ordering::Relaxed);
         self.is_full.store(false, Ordering::Relaxed);
     }
 }
@@ -105,8 +119,10 @@ impl ShardStore for MemoryShards {
         bytes: Bytes,
         description: Option<PackDescription>,
     ) -> Result<(), ShardError> {
-        tokio::time::sleep(self.latency).await;
-        if self.is_full.load(Ordering::Relaxed) {
+        let latency = *self.latency.lock();
+        tokio::time::sleep(latency).await;
+        let may_use_reserve = id.revision == 1 && self.has_reserve.load(Ordering::Relaxed);
+        if self.is_full.load(Ordering::Relaxed) && !may_use_reserve {
             return Err(ShardError::Store(StoreError::DiskFull {
                 free_bytes: 0,
                 reserve_bytes: 0,

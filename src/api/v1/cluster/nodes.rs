@@ -1,6 +1,7 @@
 //! Endpoints for listing, adding, draining and removing nodes while the region stays online.
 
-use atoll_client::admin::nodes::{Nodes, RegionGroup, RegionNode};
+use atoll_client::admin::nodes::{Nodes, RegionGroup, RegionNode, RegionNodeState};
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::NodeChange;
 use atoll_replication::multiraft::{NodesView, RegionGroupView, RegionNodeView};
 
@@ -125,6 +126,13 @@ async fn list(api: &ClusterApi) -> HttpResult {
     listed.rebuilding |= !api.surveyor.is_rebuilt();
     for node in &mut listed.nodes {
         node.zone = api.settings.zones.get(&node.node).cloned();
+        inject_bug!(
+            DrainReportsEarly,
+            if node.state == RegionNodeState::Drained {
+                node.leads = 0;
+                listed.settled = listed.partitions;
+            }
+        );
     }
     Ok(responses::json(&listed))
 }

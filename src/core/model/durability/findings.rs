@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::durability::redundancy::{Elsewhere, Redundancy, quantity};
 use crate::model::health::{Condition, Severity, Subject};
 
@@ -97,6 +98,12 @@ impl Tally {
         }
         let tolerance = data.tolerance().unwrap_or(0);
         self.tolerance = Some(self.tolerance.map_or(tolerance, |lowest| lowest.min(tolerance)));
+        inject_bug!(
+            SettleBeforeRebuild,
+            if data.subject != Subject::Rows {
+                return;
+            }
+        );
         self.rebuilding += u64::from(data.is_rebuilding && !data.is_unreadable());
     }
 }

@@ -37,7 +37,10 @@ impl CommitGate {
     /// Rejects all further writes and waits until every earlier write has completed or failed.
     pub async fn close(&self) -> Result<(), StoreError> {
         *self.is_closed.write() = true;
-        commit(self.inner.as_ref(), WriteSet::new(), Durability::Synced).await
+        let mut barrier = WriteSet::new();
+        // Adding a disk or a node requires a reload, which must therefore work on a full disk.
+        barrier.mark_urgent();
+        commit(self.inner.as_ref(), barrier, Durability::Synced).await
     }
 }
 
@@ -123,6 +126,14 @@ mod tests {
     use atoll_storage::{CommitterThread, MemoryStore, NoopCommitObserver};
 
     use super::*;
+
+    #[tokio::test]
+    async fn close_succeeds_on_a_full_disk() {
+        let store = Arc::new(MemoryStore::new());
+        store.mark_full();
+        let committer = Arc::new(CommitterThread::start(store, Arc::new(NoopCommitObserver)).unwrap());
+        CommitGate::new(committer).close().await.unwrap();
+    }
 
     #[tokio::test]
     async fn close_flushes_earlier_writes_and_rejects_later_writes() {

@@ -22,6 +22,7 @@ use atoll_runtime::env::{Clock as _, ColdTier, Entropy, TlsCredentialStatus};
 use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::TraceOptions;
 use atoll_services::admin::FixedConfiguration;
+use atoll_services::cdc::sink::NetworkSinks;
 use atoll_storage::{ExpectedIdentity, Identity, MemoryShards, bump_incarnation, check_or_create};
 use axum::body::Body;
 use axum::http::{Request, Response};
@@ -304,6 +305,7 @@ impl Boot {
             shards: Arc::<MemoryShards>::clone(&self.machine.disk.shards),
             cold: self.machine.cold.clone().map(|store| ColdTier::new(store)),
             network: Arc::new(self.machine.fabric.open(self.machine.site)),
+            sinks: Arc::new(NetworkSinks),
             blocking: BlockingWork::Inline,
             raft_entries_kept: self.machine.raft_entries_retained,
             supported_level: self.machine.supported_level,

@@ -175,7 +175,8 @@ impl AuthKey {
         read(path)?.map(|text| Self::parse(path, &text)).transpose()
     }
 
-    fn parse(path: &Path, text: &str) -> Result<Self, AuthKeyError> {
+    /// Parses the contents of a key file. `path` is used in error messages.
+    pub fn parse(path: &Path, text: &str) -> Result<Self, AuthKeyError> {
         let mut versions: Vec<Version> = Vec::new();
         // Some editors prepend a byte order mark.
         for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {

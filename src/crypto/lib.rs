@@ -41,6 +41,7 @@ mod gcm;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use atoll_core::model::mutation::next_simulated_draw;
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -56,10 +57,17 @@ const ONLY_NONCE: [u8; NONCE_BYTES] = [0; NONCE_BYTES];
 /// A 256-bit secret.
 pub type KeyBytes = [u8; 32];
 
-/// Returns bytes from the cryptographically secure generator of the operating system.
+/// Returns bytes from the cryptographically secure generator of the operating system. Only the
+/// simulator, which release builds do not contain, receives a reproducible sequence instead.
 #[must_use]
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
+    if let Some(draw) = next_simulated_draw() {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&draw.to_le_bytes());
+        hasher.finalize_xof().fill(&mut bytes);
+        return bytes;
+    }
     let result = SystemRandom::new().fill(&mut bytes);
     result.expect("the system random number generator is always available after boot");
     bytes

@@ -79,7 +79,7 @@ mod wiring;
 
 pub use atoll_api::DevCluster;
 pub use configuration::{ConfigFile, LoadConfig, version_of};
-pub use encryption::{KeyError, add_root_key, load_cipher};
+pub use encryption::{ActiveDataKey, KeyDirectories, KeyError, KeyFiles, add_root_key, load_cipher};
 pub use engine::{EngineComponents, EngineSeed};
 pub use fence::CommitGate;
 pub use hooks::NodeHooks;

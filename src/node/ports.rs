@@ -12,6 +12,7 @@ use atoll_runtime::env::store::{Committer, Store};
 use atoll_runtime::env::{ChunkStore, Clock, ColdTier, Entropy, Network, ShardStore};
 use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::TraceOptions;
+use atoll_services::cdc::sink::SinkConnector;
 use atoll_storage::{Database, DirectoryFingerprint};
 
 use crate::placements::PlacementStorage;
@@ -35,6 +36,8 @@ pub struct NodePorts {
     pub cold: Option<ColdTier>,
     /// Transport for connections to and from other nodes.
     pub network: Arc<dyn Network>,
+    /// Transport for the deliveries of sinks.
+    pub sinks: Arc<dyn SinkConnector>,
     /// Executor for work that may block on disk I/O.
     pub blocking: BlockingWork,
     /// Number of applied entries that each Raft log retains. Normally
@@ -80,6 +83,7 @@ impl NodePorts {
             shards: Arc::clone(&self.shards),
             cold: self.cold.clone(),
             network: Arc::clone(&self.network),
+            sinks: Arc::clone(&self.sinks),
             blocking: self.blocking,
             raft_entries_kept: self.raft_entries_kept,
             supported_level: self.supported_level,
@@ -106,6 +110,7 @@ pub struct EnginePorts {
     pub(crate) shards: Arc<dyn ShardStore>,
     pub(crate) cold: Option<ColdTier>,
     pub(crate) network: Arc<dyn Network>,
+    pub(crate) sinks: Arc<dyn SinkConnector>,
     pub(crate) blocking: BlockingWork,
     pub(crate) raft_entries_kept: u64,
     pub(crate) supported_level: FeatureLevel,

@@ -18,6 +18,7 @@ use atoll_runtime::env::store::{Store, StoreError};
 use atoll_runtime::env::{Clock as _, Network as _, SystemClock, SystemEntropy, error_chain};
 use atoll_runtime::supervision::Supervisor;
 use atoll_services::admin::{ConfigProvider, EncryptionAdmin, ReloadMode};
+use atoll_services::cdc::sink::NetworkSinks;
 use atoll_storage::{
     CommitterThread, DirectoryFingerprint, DiskOwner, Disks, FileChunks, FileShards, Identity, RocksStore,
     permissions, read as read_identity,
@@ -26,7 +27,7 @@ use axum::http::StatusCode;
 
 use crate::access::access_rules;
 use crate::cold;
-use crate::encryption::ActiveDataKey;
+use crate::encryption::{ActiveDataKey, KeyDirectories};
 use crate::fence::CommitGate;
 use crate::hooks::NodeHooks;
 use crate::metrics::NodeMetrics;
@@ -124,7 +125,9 @@ impl Node {
         // This raises the open file limit, which the store reads when it opens.
         let limits = listeners.limits(cluster, options.nodes_in_process);
         permissions::restrict(&options.data);
-        let encryption = ActiveDataKey::start(cluster, &options, &node.disks, &storage).await?;
+        let directories = KeyDirectories::local(&options.data, &options.certificates);
+        let encryption =
+            ActiveDataKey::start(cluster, options.region, &directories, &node.disks, &storage).await?;
         let data = options.data.clone();
         let reserve = cluster.storage.disk_reserve_bytes;
         let configured = node.disks.clone();
@@ -380,6 +383,7 @@ impl NodeResources {
             shards: Arc::<FileShards>::clone(&self.shards),
             cold: None,
             network: Arc::<QuicNetwork>::clone(&network),
+            sinks: Arc::new(NetworkSinks),
             blocking: BlockingWork::Threads,
             raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
             supported_level: FeatureLevel::LATEST,

@@ -26,6 +26,7 @@ use atoll_runtime::env::{
 use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::TraceOptions;
 use atoll_services::admin::FixedConfiguration;
+use atoll_services::cdc::sink::NetworkSinks;
 use atoll_storage::partition::{InitialSync, set_all_synced};
 use atoll_storage::{ExpectedIdentity, MemoryChunks, MemoryShards, MemoryStore, check_or_create, read};
 use tokio::time::Instant;
@@ -89,6 +90,7 @@ pub fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         store: Arc::<MemoryStore>::clone(store),
         committer: Arc::new(InlineCommitter(Arc::<MemoryStore>::clone(store))),
         network: Arc::new(NullNetwork),
+        sinks: Arc::new(NetworkSinks),
         blocking: BlockingWork::Inline,
         raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
         supported_level: FeatureLevel::LATEST,

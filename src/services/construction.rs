@@ -29,7 +29,7 @@ use crate::admin::{
 use crate::backup::{BackupService, ColdClaim, Jobs};
 use crate::cdc::RegionLog;
 use crate::cdc::feed::Feeds;
-use crate::cdc::sink::SinkService;
+use crate::cdc::sink::{SinkConnector, SinkService};
 use crate::cluster_metadata::ClusterMetadata;
 use crate::redaction::{self, Deleter, ErasurePurger, ErasureRecords, ErasureService, Repeater};
 
@@ -37,6 +37,7 @@ use crate::redaction::{self, Deleter, ErasurePurger, ErasureRecords, ErasureServ
 pub struct ServiceParts {
     /// The service that handles object requests.
     pub objects: Objects,
+    pub sinks: Arc<dyn SinkConnector>,
     pub credentials: CredentialsFn,
     pub request_totals: RequestTotalsFn,
     pub placement_listeners: Arc<PlacementListeners>,
@@ -147,9 +148,10 @@ impl ServiceLayer {
             node.{access, scope, namespaces, consumers, health, identity, clock, database, groups},
             log, iam, retention, frontier, placement, executor);
         let configs = cluster.sinks.clone();
+        let connector = Arc::clone(&parts.sinks);
         let sinks = component!(SinkService:
             node.{namespaces, consumers, counters, identity, clock, groups, partitions},
-            configs, log, iam, admitter, objects, placement);
+            configs, connector, log, iam, admitter, objects, placement);
         let backups = backup_service(cluster, node, metadata, coordinator, &placement_admin, parts);
         Self {
             inspector,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::request::Request;
 use atoll_core::model::security::policy::{AccessRequest, RequestContext, Requester};
@@ -178,7 +179,8 @@ impl Authorizer {
     /// `None` if there is no limit. A link that is up but delivers nothing does not extend this
     /// time.
     pub fn keys_valid_for(&self) -> Option<Duration> {
-        let max_age = self.access.rules.max_iam_age;
+        let mut max_age = self.access.rules.max_iam_age;
+        inject_bug!(RejectKeysWhenIsolated, max_age = Duration::from_secs(24 * 3600));
         if max_age.is_zero() {
             return None;
         }

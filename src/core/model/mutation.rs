@@ -199,6 +199,34 @@ pub enum Mutation {
     ResumeWithoutRewind,
     /// A change feed reports the value of a change that lost a conflict.
     FeedIgnoresConflicts,
+    /// A sink's stored position advances past events that have not been delivered.
+    SinkSkipsUndelivered,
+    /// A sink sends an event while an earlier event of the same key is undelivered.
+    SinkIgnoresKeyOrder,
+    /// A replay deletes the dead letters that the destination rejects again.
+    ReplayDiscardsRejected,
+    /// A node reports the new root key without storing the data key that it has wrapped again.
+    RewrapOnlyInMemory,
+    /// A node adopts a root key that cannot unwrap its stored data key.
+    AdoptMistakenRootKey,
+    /// Encryption at rest omits the user data that is part of storage keys.
+    EncryptOnlyValues,
+    /// An object is stored without the default encryption of its bucket.
+    IgnoreBucketEncryption,
+    /// A change to a KMS key is acknowledged before the other regions enforce it.
+    SkipKmsConfirmation,
+    /// Resealing leaves the KMS keys encrypted with the previous version of `auth.key`.
+    ResealWithoutWrite,
+    /// A change to an access key counts as confirmed by regions that have not received it.
+    ConfirmAccessKeyEarly,
+    /// The previous secret of a rotated access key never expires.
+    KeepRotatedSecret,
+    /// A region rejects all access keys after a day without contact with other regions.
+    RejectKeysWhenIsolated,
+    /// A node writes and deletes cold data without proving that its cluster owns the store.
+    SkipColdOwnership,
+    /// The owner of an external target is identified by data that is copied with its disk.
+    TrustCopiedIdentity,
     /// A region decrements a bounded counter with rights that other regions hold.
     SpendForeignRights,
     /// A region takes over the rights of an incarnation whose decrements may have been lost.
@@ -277,6 +305,23 @@ pub enum Mutation {
 thread_local! {
     static ACTIVE: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
     static IS_SIMULATING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    static DRAWS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// Returns the sequence number from which a simulation derives its next secret or salt, so that
+/// runs are reproducible. Returns `None` if this thread runs no simulation.
+#[cfg(feature = "simulation")]
+#[must_use]
+pub fn next_simulated_draw() -> Option<u64> {
+    is_simulating().then(|| DRAWS.replace(DRAWS.get() + 1))
+}
+
+/// Always returns `None`, because this build cannot run simulations.
+#[cfg(not(feature = "simulation"))]
+#[must_use]
+#[inline(always)]
+pub fn next_simulated_draw() -> Option<u64> {
+    None
 }
 
 /// Returns whether this thread runs a simulation, which enables expensive invariant checks. Other
@@ -315,6 +360,7 @@ pub fn is_on(_mutation: Mutation) -> bool {
 #[cfg(feature = "simulation")]
 pub fn start_simulation(mutation: Option<Mutation>) {
     IS_SIMULATING.set(true);
+    DRAWS.set(0);
     ACTIVE.set(mutation);
 }
 

@@ -4,6 +4,7 @@
 //! `data-key` holds it, wrapped by the *root key*. The data key stays in memory, so a running node
 //! does not depend on the root key.
 
+mod files;
 mod root_key;
 mod vault;
 
@@ -15,18 +16,19 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+pub use self::files::{KeyDirectories, KeyFiles};
 pub use self::root_key::{KeyError, add_root_key};
 use atoll_core::config::{ClusterConfig, DiskConfig, EncryptionConfig};
+use atoll_core::inject_bug;
 use atoll_core::model::ids::RegionId;
 use atoll_crypto::{Cipher, KeyBytes, random};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
 use atoll_services::admin::{EncryptionAdmin, EncryptionView, RewrapMode};
-use atoll_storage::{DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, is_encrypted};
+use atoll_storage::{DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards};
 
-use self::root_key::{RootKey, WrappedKey, read_optional, write_durably};
+use self::root_key::{RootKey, WrappedKey};
 use crate::metrics::page::MetricsPage;
-use crate::options::NodeOptions;
 
 /// Interval between checks of the root key. Each check sends two requests to Vault.
 const ROOT_KEY_INTERVAL: Duration = Duration::from_secs(60);
@@ -46,10 +48,14 @@ struct DataKeyFile {
 
 impl DataKeyFile {
     /// Returns the data key that a former data directory has left on one of the node's disks.
-    async fn read_copy(data: &Path, disks: &[DiskConfig]) -> Result<Option<Self>, KeyError> {
+    async fn read_copy(
+        files: &dyn KeyFiles,
+        data: &Path,
+        disks: &[DiskConfig],
+    ) -> Result<Option<Self>, KeyError> {
         let mut result = Ok(None);
         for disk in disks {
-            match Self::read(&data.join(&disk.path).join(DATA_KEY_COPY)).await {
+            match Self::read(files, &data.join(&disk.path).join(DATA_KEY_COPY)).await {
                 Ok(Some(copy)) => return Ok(Some(copy)),
                 Ok(None) => {}
                 Err(error) => result = Err(error),
@@ -58,8 +64,8 @@ impl DataKeyFile {
         result
     }
 
-    async fn read(path: &Path) -> Result<Option<Self>, KeyError> {
-        let file = read_optional(path).await?.map(|text| serde_json::from_str(&text));
+    async fn read(files: &dyn KeyFiles, path: &Path) -> Result<Option<Self>, KeyError> {
+        let file = files.read(path).await?.map(|text| serde_json::from_str(&text));
         file.transpose().map_err(|_| KeyError::InvalidDataKey)
     }
 }
@@ -87,8 +93,8 @@ struct RootKeys {
 }
 
 impl RootKeys {
-    fn new(config: &EncryptionConfig, region: RegionId, certificates: &Path) -> Self {
-        let build = |config| root_key::from_config(config, region, certificates);
+    fn new(config: &EncryptionConfig, region: RegionId, directories: &KeyDirectories) -> Self {
+        let build = |config| root_key::from_config(config, region, directories);
         Self {
             current: build(&config.root_key),
             previous: config.previous.as_ref().map(build),
@@ -129,18 +135,20 @@ pub async fn load_cipher(
     data: &Path,
     certificates: &Path,
 ) -> Result<Arc<Cipher>, KeyError> {
-    let file = DataKeyFile::read(&data.join(DATA_KEY_FILE)).await?;
+    let directories = KeyDirectories::local(data, certificates);
+    let file = DataKeyFile::read(directories.files.as_ref(), &data.join(DATA_KEY_FILE)).await?;
     let file = file.ok_or(KeyError::InvalidDataKey)?;
-    let UnwrappedKey { key, .. } = RootKeys::new(config, file.region, certificates)
+    let UnwrappedKey { key, .. } = RootKeys::new(config, file.region, &directories)
         .unwrap(&file.wrapped)
         .await?;
     Ok(Arc::new(Cipher::new(&key)))
 }
 
 /// The data key of a running node.
-pub(super) struct ActiveDataKey {
-    pub(super) cipher: Arc<Cipher>,
+pub struct ActiveDataKey {
+    pub cipher: Arc<Cipher>,
     key: KeyBytes,
+    files: Arc<dyn KeyFiles>,
     path: PathBuf,
     region: RegionId,
     root_keys: RootKeys,
@@ -156,26 +164,27 @@ pub(super) struct ActiveDataKey {
 impl ActiveDataKey {
     /// Unwraps the node's data key or creates one, and starts the workers. Returns `None` if
     /// encryption is not configured.
-    pub(super) async fn start(
+    pub async fn start(
         cluster: &ClusterConfig,
-        options: &NodeOptions,
+        region: RegionId,
+        directories: &KeyDirectories,
         disks: &[DiskConfig],
         storage: &Supervisor,
     ) -> Result<Option<Arc<Self>>, KeyError> {
         let Some(config) = &cluster.encryption else {
             return Ok(None);
         };
-        let region = options.region;
-        let data = &options.data;
-        let root_keys = RootKeys::new(config, region, &options.certificates);
+        let files = directories.files.as_ref();
+        let data = &directories.data;
+        let root_keys = RootKeys::new(config, region, directories);
         let path = data.join(DATA_KEY_FILE);
-        let (key, root_key) = match DataKeyFile::read(&path).await? {
+        let (key, root_key) = match DataKeyFile::read(files, &path).await? {
             Some(file) => (
                 root_keys.unwrap(&file.wrapped).await?.key,
                 Some(file.wrapped.root_key),
             ),
-            None if is_encrypted(data) => return Err(KeyError::InvalidDataKey),
-            None => match DataKeyFile::read_copy(data, disks).await? {
+            None if files.is_encrypted(data) => return Err(KeyError::InvalidDataKey),
+            None => match DataKeyFile::read_copy(files, data, disks).await? {
                 Some(copy) => (root_keys.unwrap(&copy.wrapped).await?.key, None),
                 None => (random(), None),
             },
@@ -184,6 +193,7 @@ impl ActiveDataKey {
         let encryption = Arc::new(Self {
             cipher: Arc::new(Cipher::new(&key)),
             key,
+            files: Arc::clone(&directories.files),
             path,
             region,
             root_keys,
@@ -282,7 +292,9 @@ impl ActiveDataKey {
         let region = self.region;
         let root_key = wrapped.root_key.clone();
         let text = serde_json::to_string_pretty(&DataKeyFile { region, wrapped });
-        write_durably(&self.path, text.expect("the fields are strings") + "\n").await?;
+        self.files
+            .write(&self.path, text.expect("the fields are strings") + "\n")
+            .await?;
         tracing::info!(%root_key, "wrapped the data key");
         self.status.lock().root_key = root_key;
         Ok(())
@@ -297,15 +309,20 @@ impl ActiveDataKey {
                 return self.store(wrapped).await;
             }
             // The key in memory replaces a file that was deleted or corrupted.
-            let Ok(Some(stored)) = DataKeyFile::read(&self.path).await else {
+            let Ok(Some(stored)) = DataKeyFile::read(self.files.as_ref(), &self.path).await else {
                 return self.store(wrapped).await;
             };
             // A canceled check may have replaced the file.
             self.status.lock().root_key.clone_from(&stored.wrapped.root_key);
+            inject_bug!(AdoptMistakenRootKey, return self.store(wrapped).await);
             // A root key that cannot unwrap the file may have been installed by mistake, and is not
             // adopted. Reverting the mistake would otherwise lock the node out.
             let unwrapped = self.root_keys.unwrap(&stored.wrapped).await?;
             if unwrapped.needs_previous || stored.wrapped.root_key != wrapped.root_key {
+                inject_bug!(RewrapOnlyInMemory, {
+                    self.status.lock().root_key = wrapped.root_key;
+                    return Ok(());
+                });
                 self.store(wrapped).await?;
             }
             Ok(())

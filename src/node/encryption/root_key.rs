@@ -1,17 +1,17 @@
 //! The root key that wraps a node's data key, and its implementation with a file.
 
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use atoll_core::config::RootKeyConfig;
 use atoll_core::model::ids::RegionId;
 use atoll_crypto::{Cipher, KeyBytes, random};
-use atoll_net::certificates::{Overwrite, write_atomic};
 use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::{Deserialize, Serialize};
 
+use super::files::{KeyDirectories, KeyFiles, LocalFiles};
 use super::vault::VaultKey;
 
 /// Associated data of a data key that a key file wraps.
@@ -66,11 +66,19 @@ pub(super) trait RootKey: Send + Sync {
     async fn unwrap(&self, wrapped: &WrappedKey) -> Result<KeyBytes, KeyError>;
 }
 
-/// Returns the root key of a node in `region` whose certificates are in the directory `base`.
-pub(super) fn from_config(config: &RootKeyConfig, region: RegionId, base: &Path) -> Box<dyn RootKey> {
+/// Returns the root key of a node in `region`.
+pub(super) fn from_config(
+    config: &RootKeyConfig,
+    region: RegionId,
+    directories: &KeyDirectories,
+) -> Box<dyn RootKey> {
+    let base = &directories.certificates;
     let expand = |text: &str| text.replace("{region}", region.as_str());
     match config {
-        RootKeyConfig::File(path) => Box::new(KeyFile(base.join(expand(path)))),
+        RootKeyConfig::File(path) => Box::new(KeyFile {
+            files: Arc::clone(&directories.files),
+            path: base.join(expand(path)),
+        }),
         RootKeyConfig::Vault(vault) => Box::new(VaultKey {
             url: expand(vault.url.trim_end_matches('/')),
             mount: vault.mount.trim_matches('/').to_owned(),
@@ -82,48 +90,20 @@ pub(super) fn from_config(config: &RootKeyConfig, region: RegionId, base: &Path)
     }
 }
 
-/// Returns the contents of a file, or `None` if it does not exist.
-pub(super) async fn read_optional(path: &Path) -> Result<Option<String>, KeyError> {
-    match tokio::fs::read_to_string(path).await {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(KeyError::Read(path.to_owned(), error)),
-    }
-}
-
-/// Writes a private file atomically and durably. An existing file keeps its owner and permissions,
-/// and a symbolic link is followed.
-pub(super) async fn write_durably(path: &Path, text: String) -> Result<(), KeyError> {
-    let target = path.to_owned();
-    let writing = tokio::task::spawn_blocking(move || {
-        let target = target.canonicalize().or_else(|_| std::path::absolute(&target))?;
-        let old = std::fs::metadata(&target);
-        let directory = target.parent().unwrap_or(&target);
-        std::fs::create_dir_all(directory)?;
-        write_atomic(&target, &text, 0o600, Overwrite::Replace)?;
-        if let Ok(old) = old {
-            std::os::unix::fs::chown(&target, Some(old.uid()), None)?;
-            // Only members of a group can assign it, and the owner keeps access either way.
-            if std::os::unix::fs::chown(&target, None, Some(old.gid())).is_ok() {
-                std::fs::set_permissions(&target, old.permissions())?;
-            }
-        }
-        std::fs::File::open(directory)?.sync_all()
-    });
-    let written = writing.await.map_err(io::Error::other).flatten();
-    written.map_err(|error| KeyError::Write(path.to_owned(), error))
-}
-
 /// Adds a new current key to a root key file, which is created if necessary. Returns the key's name.
 ///
 /// # Errors
 /// Fails if the file is not a root key file or cannot be written.
 pub async fn add_root_key(path: &Path) -> Result<String, KeyError> {
-    let old = read_optional(path).await?.unwrap_or_default();
+    let file = KeyFile {
+        files: Arc::new(LocalFiles),
+        path: path.to_owned(),
+    };
+    let old = file.files.read(path).await?.unwrap_or_default();
     let key = random();
     let text = format!("{}\n{old}", HEXLOWER.encode(&key));
-    KeyFile(path.to_owned()).parse(&text)?;
-    write_durably(path, text).await?;
+    file.parse(&text)?;
+    file.files.write(path, text).await?;
     Ok(name(&Cipher::new(&key)))
 }
 
@@ -132,7 +112,10 @@ fn name(key: &Cipher) -> String {
 }
 
 /// A file with one key per line, starting with the current key. It is read for every operation.
-struct KeyFile(PathBuf);
+struct KeyFile {
+    files: Arc<dyn KeyFiles>,
+    path: PathBuf,
+}
 
 impl KeyFile {
     /// Returns at least one key.
@@ -145,12 +128,12 @@ impl KeyFile {
                 Some(Cipher::new(&key.try_into().ok()?))
             });
         let keys = keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty());
-        keys.ok_or_else(|| KeyError::MalformedKeyFile(self.0.clone()))
+        keys.ok_or_else(|| KeyError::MalformedKeyFile(self.path.clone()))
     }
 
     async fn load(&self) -> Result<Vec<Cipher>, KeyError> {
-        let text = read_optional(&self.0).await?;
-        self.parse(&text.ok_or_else(|| KeyError::NoKeyFile(self.0.clone()))?)
+        let text = self.files.read(&self.path).await?;
+        self.parse(&text.ok_or_else(|| KeyError::NoKeyFile(self.path.clone()))?)
     }
 }
 
@@ -171,7 +154,7 @@ impl RootKey for KeyFile {
         let root_key = keys.iter().find(|key| name(key) == wrapped.root_key);
         let root_key = root_key.ok_or_else(|| KeyError::WrongRootKey {
             needed: wrapped.root_key.clone(),
-            available: self.0.display().to_string(),
+            available: self.path.display().to_string(),
         })?;
         let sealed = BASE64.decode(wrapped.ciphertext.as_bytes()).ok();
         let key = sealed.and_then(|sealed| root_key.open(CONTEXT, sealed)?.try_into().ok());

@@ -88,6 +88,7 @@ impl Engine {
         let requests = Arc::clone(&hooks.requests);
         let parts = ServiceParts {
             objects: object_service.clone(),
+            sinks: Arc::clone(&base.ports.sinks),
             credentials: hooks.credentials,
             request_totals: Arc::new(move || requests.totals()),
             placement_listeners: base.joined.peers.placement_listeners(),

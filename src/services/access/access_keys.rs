@@ -15,6 +15,7 @@ use atoll_cluster::tables::iam::{access_key_record, revocations_record};
 use atoll_coordinator::IamRecords;
 use atoll_coordinator::consistency::Sessions;
 use atoll_coordinator::request::Replicas;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::SessionToken;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::health::{Condition, Severity, Subject};
@@ -144,6 +145,7 @@ impl AccessKeyAdmin {
                     is_reachable: peer.is_reachable(now, timeout_ms),
                     has_auth_key_mismatch: peer.has_auth_key_mismatch(),
                 };
+                inject_bug!(ConfirmAccessKeyEarly, return None);
                 let has_all = cached.changes.iter().all(|change| watermark.covers(change));
                 (!has_all || region.has_auth_key_mismatch).then_some(region)
             });

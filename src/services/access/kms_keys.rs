@@ -13,6 +13,7 @@ use atoll_coordinator::namespaces::{BEST_EFFORT_TIMEOUT, Confirmations, Settings
 use atoll_coordinator::request::Executor;
 use atoll_coordinator::routing::ClusterRegions;
 use atoll_core::format::kms::{self, KmsRecord};
+use atoll_core::inject_bug;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{KmsKeyName, Namespace, Tenant};
 use atoll_core::model::objects::sse::{DEFAULT_KEY, KmsKeyId};
@@ -372,6 +373,7 @@ impl KmsKeys {
                 let identity = identity(tenant, key.name, key.id);
                 let sealed = self.reveal(tenant, &key, |secret| auth_key.seal(identity, secret))?;
                 let record = [(KmsRecord::Secret(key.id), Some(kms::encode_secret(&sealed)))];
+                inject_bug!(ResealWithoutWrite, continue);
                 self.write(tenant, key.name, record, admission).await?;
                 count += 1;
             }
@@ -442,6 +444,7 @@ impl KmsKeys {
 
     /// Waits until every region enforces the changes that were made in this region.
     async fn confirm(&self, name: KmsKeyName, admission: &Admission) -> Result<(), RequestError> {
+        inject_bug!(SkipKmsConfirmation, return Ok(()));
         let confirming = self
             .confirmations
             .confirm_settings(Instant::now() + STEP_TIMEOUT, admission);

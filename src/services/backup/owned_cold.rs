@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
 use atoll_cluster::health::Conditions;
+use atoll_core::inject_bug;
 use atoll_core::model::objects::{Chunk, ChunkId, Extent};
 use atoll_core::model::services::ownership::Tenure;
 use atoll_runtime::env::{ColdError, ColdStore};
@@ -60,6 +61,7 @@ impl OwnedColdStore {
 impl ColdStore for OwnedColdStore {
     fn prove(&self) -> BoxFuture<'_, Result<Tenure, ColdError>> {
         Box::pin(async move {
+            inject_bug!(SkipColdOwnership, return Ok(Tenure::Confirmed));
             let claim = self
                 .claim
                 .get()

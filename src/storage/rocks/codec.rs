@@ -17,6 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use atoll_core::format::keys::confidential;
+use atoll_core::inject_bug;
 use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{Family, StoreError, Visit};
 use bytes::Bytes;
@@ -68,14 +69,15 @@ fn value_context(family: Family, key: &[u8]) -> Vec<u8> {
 
 /// The encoding of one database.
 #[derive(Clone)]
-pub(crate) struct Codec {
+pub struct Codec {
     /// The data directory, for error messages.
-    pub(crate) dir: Arc<Path>,
-    pub(crate) cipher: Option<Arc<Cipher>>,
+    pub dir: Arc<Path>,
+    pub cipher: Option<Arc<Cipher>>,
 }
 
 impl Codec {
     fn key_cipher(&self, family: Family) -> Option<(&Cipher, LocateUserData)> {
+        inject_bug!(EncryptOnlyValues, return None);
         Some((self.cipher.as_deref()?, user_data_locator(family)?))
     }
 
@@ -85,7 +87,7 @@ impl Codec {
     }
 
     /// Orders two stored keys like their logical keys. Decrypts only if the prefixes do not decide.
-    pub(crate) fn compare(&self, family: Family, left: &[u8], right: &[u8]) -> Ordering {
+    pub fn compare(&self, family: Family, left: &[u8], right: &[u8]) -> Ordering {
         let Some((cipher, _)) = self.key_cipher(family) else {
             return left.cmp(right);
         };
@@ -99,7 +101,7 @@ impl Codec {
         })
     }
 
-    pub(crate) fn encode_key<'a>(&self, family: Family, key: &'a [u8]) -> Cow<'a, [u8]> {
+    pub fn encode_key<'a>(&self, family: Family, key: &'a [u8]) -> Cow<'a, [u8]> {
         let Some((cipher, locate)) = self.key_cipher(family) else {
             return key.into();
         };
@@ -114,7 +116,7 @@ impl Codec {
         stored.into()
     }
 
-    pub(crate) fn encode_value<'a>(&self, family: Family, key: &[u8], value: &'a [u8]) -> Cow<'a, [u8]> {
+    pub fn encode_value<'a>(&self, family: Family, key: &[u8], value: &'a [u8]) -> Cow<'a, [u8]> {
         let Some(cipher) = &self.cipher else {
             return value.into();
         };

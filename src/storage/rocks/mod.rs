@@ -12,7 +12,7 @@
 //! Keys and values are opaque to this module, and `codec.rs` encrypts them. Only views have
 //! dedicated threads (`view.rs`).
 
-mod codec;
+pub(crate) mod codec;
 mod deletions;
 pub(crate) mod encryption;
 mod errors;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use atoll_auth::{Secret, random};
 use atoll_core::format::codec;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{KmsKeyName, Namespace};
 use atoll_core::model::objects::bucket::{self, Bucket};
@@ -258,6 +259,7 @@ impl Protection {
                 ));
             }
             (None, (None, None)) => {
+                inject_bug!(IgnoreBucketEncryption, return Ok(Self::default()));
                 let Some(document) = bucket.settings.documents.get(bucket::ENCRYPTION) else {
                     return Ok(Self::default());
                 };

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::inject_bug;
 use crate::model::time::{Backoff, Tick};
 
 /// Maximum number of messages in flight.
@@ -104,6 +105,7 @@ impl<M> DeliveryQueue<M> {
         }
         let mut keys = BTreeSet::new();
         let mut due = self.pending.iter().filter(|(_, pending)| {
+            inject_bug!(SinkIgnoresKeyOrder, keys.clear());
             let is_first_for_key = keys.insert(&pending.key);
             is_first_for_key && !pending.is_in_flight && pending.due <= now
         });

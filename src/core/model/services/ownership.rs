@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::ids::{NodeId, RegionId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -101,6 +102,7 @@ pub enum Relation {
 /// Determines the relation of the `local` site to an owner, from the locally replicated `sites`.
 #[must_use]
 pub fn relation(owner: &TargetOwner, local: &Site, sites: &[Site]) -> Relation {
+    inject_bug!(TrustCopiedIdentity, return Relation::Member);
     let covers = |mark: &Mark| mark.run == owner.mark.run && mark.epoch >= owner.mark.epoch;
     if !sites.iter().flat_map(|site| &site.marks).any(covers) {
         return Relation::Outdated;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::services::{DeliveryQueue, FailureKind, Position};
@@ -148,6 +149,7 @@ impl Backlog {
 
     /// Lowers a position so that it covers none of the undelivered events.
     pub(super) fn lower(&self, position: &mut Position) {
+        inject_bug!(SinkSkipsUndelivered, return);
         for Queued { page, .. } in self.queue.messages() {
             position[usize::from(page.partition.0)].intersect(&page.position);
         }

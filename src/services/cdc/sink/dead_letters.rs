@@ -9,6 +9,7 @@ use std::time::Duration;
 use atoll_cluster::tables::SystemTable;
 use atoll_core::format::LogRequest;
 use atoll_core::format::keys::RowKey;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{PartitionId, RegionId, SinkName, Tenant};
 use atoll_core::model::partitions::partition_of;
@@ -228,7 +229,7 @@ impl SinkService {
             }
             let destination = destinations
                 .entry(letter.region)
-                .or_insert_with(|| Destination::new(config.clone(), letter.region));
+                .or_insert_with(|| Destination::new(&self.connector, config.clone(), letter.region));
             results.push(match self.message_of(letter).await? {
                 None => Err(letter.reason.clone()),
                 Some(message) => match destination.send(&message).await {
@@ -241,7 +242,13 @@ impl SinkService {
                         unavailable.insert((letter.region, tenant), reason.clone());
                         Err(reason)
                     }
-                    Err(error) => Err(error.reason),
+                    Err(error) => {
+                        inject_bug!(
+                            ReplayDiscardsRejected,
+                            self.discard(sink, std::slice::from_ref(letter)).await?
+                        );
+                        Err(error.reason)
+                    }
                 },
             });
         }

@@ -12,10 +12,10 @@ use crate::cdc::feed::ChangeJson;
 
 /// One event, rendered for delivery.
 #[derive(Debug)]
-pub(super) struct SinkMessage {
+pub struct SinkMessage {
     /// The same in every attempt and every region, so that receivers can discard duplicates.
-    pub(super) id: String,
-    pub(super) body: Bytes,
+    pub id: String,
+    pub body: Bytes,
     /// The change that the message reports.
     pub(super) event: Event,
     pub(super) is_notification: bool,
@@ -54,7 +54,7 @@ impl SinkMessage {
     }
 
     /// Returns the key whose messages are delivered in order.
-    pub(super) fn key(&self) -> String {
+    pub fn key(&self) -> String {
         let record = &self.event.row.record;
         format!("{}/{}", record.namespace.plain_name(), record.key)
     }

@@ -6,7 +6,8 @@
 //! - `service` starts the deliveries for which this node is responsible.
 //! - `pipeline` reads the log, sends messages and stores its position.
 //! - `backlog` holds the undelivered events of one tenant.
-//! - `message` renders events, and `destination` speaks the protocols.
+//! - `message` renders events.
+//! - `destination` defines the port for deliveries, and `protocols` implements it.
 //! - `dead_letters` stores, lists and replays rejected events.
 
 mod backlog;
@@ -14,7 +15,11 @@ mod dead_letters;
 mod destination;
 mod message;
 mod pipeline;
+mod protocols;
 mod service;
 
 pub use dead_letters::DeadLetterRecord;
+pub use destination::{SendError, SinkConnection, SinkConnector, check_webhook_status};
+pub use message::SinkMessage;
+pub use protocols::NetworkSinks;
 pub use service::SinkService;

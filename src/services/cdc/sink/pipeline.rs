@@ -141,7 +141,7 @@ impl<'a> Pipeline<'a> {
     /// Delivers events. Returns only once all events of a removed region have been delivered.
     pub(super) async fn run(mut self) -> Result<(), RequestError> {
         let sinks = self.sinks;
-        let destination = &Destination::new(self.config.clone(), self.region);
+        let destination = &Destination::new(&sinks.connector, self.config.clone(), self.region);
         let mut in_flight = FuturesUnordered::new();
         let mut storing = FuturesUnordered::new();
         let mut stored_at = Instant::now();

@@ -25,6 +25,7 @@ use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 use crate::cdc::region_log::RegionLog;
+use crate::cdc::sink::destination::SinkConnector;
 use crate::cdc::sink::pipeline::Pipeline;
 use crate::jobs::{LeaderWorker, OnLeader, is_region_leader};
 
@@ -39,6 +40,7 @@ pub struct SinkService {
     pub partitions: Arc<PartitionTable>,
     pub placement: Option<PlacementId>,
     pub configs: Vec<SinkConfig>,
+    pub connector: Arc<dyn SinkConnector>,
     pub consumers: Arc<ConsumerCatalog>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub counters: Arc<NodeCounters>,

@@ -6,6 +6,7 @@
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::limits;
 use crate::model::security::access::Grant;
 use crate::model::security::policy::Policy;
@@ -138,6 +139,7 @@ impl AccessKeyRecord {
         self.revision += 1;
         self.secrets.truncate(1);
         for last in &mut self.secrets {
+            inject_bug!(KeepRotatedSecret, continue);
             last.until = Some(last.until.map_or(until, |current| current.min(until)));
         }
         self.secrets.insert(0, KeySecret { until: None, sealed });

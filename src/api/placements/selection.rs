@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::query_readiness;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::cluster::placement::PlacementName;
@@ -126,9 +127,11 @@ pub(crate) struct PinKey(IdempotencyScope);
 impl PinKey {
     pub(super) fn new(namespace: &Namespace, key: &HeaderValue) -> Self {
         let hash = blake3::hash(key.as_bytes()).to_hex();
+        let mut stored = hash.as_str();
+        inject_bug!(PinPlainKey, stored = key.to_str().unwrap_or(stored));
         Self(IdempotencyScope {
             namespace: namespace.clone(),
-            key: IdempotencyKey::new(&hash).expect("a hash is a valid idempotency key"),
+            key: IdempotencyKey::new(stored).expect("a hash is a valid idempotency key"),
         })
     }
 

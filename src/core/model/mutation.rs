@@ -192,6 +192,22 @@ pub enum Mutation {
     ConcurrentRegionChanges,
     /// Writes that an evicted region delivers after its eviction are applied.
     AcceptEvictedWrites,
+    /// A region is decommissioned before the other regions have its object data.
+    LeaveWithoutChunks,
+    /// The homes of an evicted region do not move to its successor.
+    KeepEvictedHomes,
+    /// An eviction ignores the objects of placements that the receiving region does not store.
+    EvictWithoutPlacementSurvey,
+    /// A region is removed from a placement without shipping its last writes.
+    RemoveMemberWithoutShipping,
+    /// A region leaves a placement although its removal was reported as canceled.
+    IgnoreLateCancellation,
+    /// A placement is deleted while namespaces are bound to it.
+    DeleteUsedPlacement,
+    /// A region that has left a placement keeps its copy.
+    KeepObsoleteCopy,
+    /// A region outside a placement stores the idempotency key of a proxied write, not its hash.
+    PinPlainKey,
     /// The version vector entries of retired incarnations are discarded while rows still depend on
     /// them.
     PruneLiveEntries,

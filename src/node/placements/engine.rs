@@ -10,8 +10,8 @@ use atoll_cluster::rpc::{EngineReadiness, PlacementNetwork};
 use atoll_coordinator::Coordinator;
 use atoll_core::config::ClusterConfig;
 use atoll_core::format::keys::meta;
-use atoll_core::model::cluster::RegionList;
 use atoll_core::model::cluster::placement::{CopyId, PlacementId, PlacementRecord};
+use atoll_core::model::cluster::{MemberState, RegionList};
 use atoll_core::model::consensus::BootstrapState;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
@@ -66,7 +66,7 @@ impl EngineReadiness for PlacementEngine {
             .filter(|id| self.coordinator.membership.is_reachable(id));
         partitions.ids().all(is_served)
             && local_replica.is_confirmed()
-            && peers.current().is_local_voter()
+            && peers.local_state() == Some(MemberState::Active)
             && reachable.count() >= peers.majority()
     }
 

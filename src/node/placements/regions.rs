@@ -60,7 +60,11 @@ impl LeaderWorker for RegionFollower {
         if list.is_provisional() || !list.is_voter(&local) {
             return Ok(Next::Scheduled);
         }
-        let Some(placement) = cluster.definition(id).filter(|found| found.is_serving(&local)) else {
+        // If a removal was canceled too late, the engine may have fenced the only active member.
+        let is_responsible = |placement: &&PlacementRecord| {
+            placement.is_serving(&local) || placement.serving_regions().all(|region| list.is_fenced(&region))
+        };
+        let Some(placement) = cluster.definition(id).filter(is_responsible) else {
             return Ok(Next::Scheduled);
         };
         let deadline = Instant::now() + COMMIT_TIMEOUT;

@@ -14,6 +14,7 @@ use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTabl
 use atoll_coordinator::cluster::RegionListManager;
 use atoll_coordinator::namespaces::Handovers;
 use atoll_coordinator::request::Executor;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::{
     Epoch, FinalChanges, MemberState, NodeAddress, RegionList, RegionListError, RegionVectors,
@@ -347,6 +348,7 @@ impl Departures {
     /// Repairs the home region settings that depend on a removed region. A new home waits for all
     /// writes that any remaining region has, which include those of every earlier home.
     async fn repair_homes(&self, list: &RegionList) -> Result<(), RequestError> {
+        inject_bug!(KeepEvictedHomes, return Ok(()));
         let orphans = self.handovers.orphans(list);
         if orphans.is_empty() {
             return Ok(());
@@ -514,6 +516,7 @@ impl DepartureWorker {
 
     /// Checks that every other voter has the chunks that are in use in this region.
     async fn wait_for_chunks(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RequestError> {
+        inject_bug!(LeaveWithoutChunks, return Ok(()));
         let survey = &self.departures.departure_survey;
         let scan = &mut self.chunks;
         if scan.epoch != Some(list.epoch()) {

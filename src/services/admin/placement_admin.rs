@@ -13,6 +13,7 @@ use atoll_cluster::state::{NodeIdentity, PeerRegions};
 use atoll_coordinator::cluster::RegionListManager;
 use atoll_coordinator::consistency::GlobalQuorum;
 use atoll_coordinator::request::Replicas;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::{
     PlacementError, PlacementId, PlacementName, PlacementRecord, Transit,
@@ -20,7 +21,7 @@ use atoll_core::model::cluster::placement::{
 use atoll_core::model::cluster::{MemberState, RegionList, RegionListError};
 use atoll_core::model::ids::{PartitionCount, RegionId};
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
-use atoll_runtime::wait::{RetryPolicy, wait_until_before};
+use atoll_runtime::wait::{RetryPolicy, wait_until, wait_until_before};
 use tokio::time::{Instant, timeout_at};
 
 /// Default number of partitions, unless the cluster has fewer. A placement holds only part of the
@@ -108,8 +109,34 @@ impl PlacementAdmin {
         transition(self.peers.list())?;
         if self.get(name)?.member(&region).is_none() {
             self.require_reachable(region, "start it and try again").await?;
+            return self.change(deadline, &transition).await;
         }
-        self.change(deadline, &transition).await
+        self.change(deadline, &transition).await?;
+        inject_bug!(IgnoreLateCancellation, return Ok(()));
+        let confirmation = Box::pin(self.confirm_active(self.get(name)?.id, region));
+        timeout_at(deadline, confirmation)
+            .await
+            .map_err(|_| RequestError::Unavailable {
+                reason: format!(
+                    "region {region} stays in placement {name}, but does not serve it yet: check \
+                 `atoll status --placement {name}`, and repeat the request"
+                ),
+                outcome_unknown: true,
+            })
+    }
+
+    /// Waits until `region` serves the placement, or is not defined as active. The engine can
+    /// complete a removal before it receives the cancellation, and the region then joins again.
+    async fn confirm_active(&self, id: PlacementId, region: RegionId) {
+        let is_inactive = || {
+            let placement = self.peers.list().definition(id);
+            placement.is_none_or(|placement| !placement.is_serving(&region))
+        };
+        tokio::select! {
+            biased;
+            () = wait_until(|| self.peers.subscribe(), is_inactive) => {}
+            () = self.wait_until_ready(id, region) => {}
+        }
     }
 
     /// Starts to remove a region. A forced removal loses the writes that only this region has.
@@ -165,6 +192,7 @@ impl PlacementAdmin {
     }
 
     async fn require_unused(&self, name: PlacementName, deadline: Instant) -> Result<(), RequestError> {
+        inject_bug!(DeleteUsedPlacement, return Ok(()));
         let scope = PartitionScope::Partition(SYSTEM_PARTITION);
         let catching_up = async {
             self.global_quorum.catch_up_with_majority(scope).await;

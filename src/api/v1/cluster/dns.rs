@@ -118,7 +118,7 @@ async fn change_traffic(api: &ClusterApi, http: &HttpRequest<'_>, change: Traffi
     if drained
         && regions
             .iter()
-            .all(|other| *other == region || drains.is_drained(*other))
+            .all(|other| *other == region || drains.is_drained(*other) || !api.regions.contains(other))
     {
         let detail =
             format!("{region} is the last region that receives traffic: resume or add another region first");

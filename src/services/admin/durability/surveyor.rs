@@ -10,7 +10,9 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::calls::VerifyStored;
 use atoll_cluster::state::{Counterparts, GroupTable, NodeIdentity, PeerRegions};
 use atoll_core::format::SurveyResult;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::consensus::NodeChange;
 use atoll_core::model::durability::{Check, Intent};
@@ -332,6 +334,26 @@ impl DurabilitySurveyor {
         option: &str,
     ) -> Result<(), RequestError> {
         let list = self.peers.list();
+        let bindings = &self.namespaces.bindings;
+        for placement in list.placements() {
+            let name = placement.id.name;
+            let state = evicted.and_then(|region| placement.state(&region));
+            let mut bound = bindings.bound_to(name).into_iter();
+            if state.is_some_and(MemberState::is_voter)
+                && !placement
+                    .state(&self.identity.region)
+                    .is_some_and(MemberState::is_voter)
+                && bound
+                    .any(|namespace| bindings.read(&namespace, |binding| binding.current.bucket.is_some()))
+            {
+                inject_bug!(EvictWithoutPlacementSurvey, continue);
+                return Err(RequestError::Conflict(format!(
+                    "this region cannot check the objects of placement {name}, so nothing was changed: \
+                     send the request to a remaining region of the placement, or review `atoll \
+                     status` in such a region and pass {option}"
+                )));
+            }
+        }
         for (name, surveyed) in self.survey_all(None).await {
             let placement = name.and_then(|name| list.placement(&name));
             if placement

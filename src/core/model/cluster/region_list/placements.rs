@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use super::MemberState::{Active, Evicting, Joining, Leaving, Removed};
 use super::{Epoch, RegionList, RegionListError};
+use crate::inject_bug;
 use crate::model::cluster::placement::{
     CopyId, PLACEMENTS_MAX, PlacementError, PlacementId, PlacementMember, PlacementName, PlacementRecord,
     Transit,
@@ -45,6 +46,7 @@ impl RegionList {
     /// because a list can be outdated or can result from a forced change.
     #[must_use]
     pub fn is_obsolete(&self, region: &RegionId, copy: CopyId) -> bool {
+        inject_bug!(KeepObsoleteCopy, return false);
         self.obsolete.contains(&(*region, copy))
     }
 
@@ -55,10 +57,10 @@ impl RegionList {
             for PlacementMember { region, .. } in &placement.members {
                 let kept = self
                     .definition(placement.id)
-                    .and_then(|current| current.member(region));
-                if kept.is_none()
+                    .and_then(|current| current.copy_in(region));
+                if let Some(copy) = placement.copy_in(region)
+                    && kept != Some(copy)
                     && self.is_linked(region)
-                    && let Some(copy) = placement.copy_in(region)
                 {
                     self.obsolete.push((*region, copy));
                 }
@@ -204,8 +206,11 @@ impl RegionList {
         let placement = self
             .definition(id)
             .filter(|placement| placement.revision == engine.followed)?;
-        let members = engine.progress(placement)?;
+        let members = engine.progress(placement, self.epoch.next())?;
         let amended = self.amend_placement(id.name, |placement| {
+            if members.iter().any(|member| member.joined > placement.revision) {
+                placement.revision = self.epoch.next();
+            }
             placement.members = members;
             Ok(())
         });
@@ -323,7 +328,8 @@ impl RegionList {
                 return Some(next);
             }
         }
-        let has_report = self.followed < placement.revision && self.progress(placement).is_some();
+        let has_report =
+            self.followed < placement.revision && self.progress(placement, cluster.epoch.next()).is_some();
         has_report.then(|| self.advanced())
     }
 
@@ -347,14 +353,31 @@ impl RegionList {
 
     /// Returns the members of `placement` after the changes that this list has completed, or `None`
     /// if the members are up to date.
-    fn progress(&self, placement: &PlacementRecord) -> Option<Vec<PlacementMember>> {
+    ///
+    /// A region whose removal was canceled too late joins again, with a new copy of `epoch`. If the
+    /// definition had no other active member, the members that were to leave have to stay.
+    fn progress(&self, placement: &PlacementRecord, epoch: Epoch) -> Option<Vec<PlacementMember>> {
+        let must_stay = placement
+            .serving_regions()
+            .all(|region| self.state(&region) == Some(Removed));
         let update = |member: &PlacementMember| match (member.state, self.state(&member.region)) {
             (Joining, Some(Active)) => Some(PlacementMember {
                 state: Active,
                 ..*member
             }),
-            // An active member was removed if its removal was canceled too late.
-            (Leaving | Evicting, None | Some(Removed)) | (Active, Some(Removed)) => None,
+            (Leaving, Some(Active)) if must_stay => Some(PlacementMember {
+                state: Active,
+                ..*member
+            }),
+            (Active, Some(Removed)) => {
+                inject_bug!(IgnoreLateCancellation, return None);
+                Some(PlacementMember {
+                    state: Joining,
+                    joined: epoch,
+                    ..*member
+                })
+            }
+            (Leaving | Evicting, None | Some(Removed)) => None,
             _ => Some(*member),
         };
         let members: Vec<_> = placement.members.iter().filter_map(update).collect();
@@ -396,11 +419,12 @@ fn withdraw(
         .iter_mut()
         .find(|member| member.region == region)
         .ok_or(PlacementError::NotMember(name, region))?;
-    let state = if is_forced || !member.state.is_voter() {
+    let mut state = if is_forced || !member.state.is_voter() {
         Evicting
     } else {
         Leaving
     };
+    inject_bug!(RemoveMemberWithoutShipping, state = Evicting);
     if member.state != state {
         member.state = state;
         placement.revision = epoch;

@@ -139,6 +139,22 @@ fn leaving_region_stays_if_the_last_active_region_is_lost() {
     assert!(engine.linked().eq([a]) && cluster.placements()[0].serving_regions().eq([a]));
 }
 
+#[test]
+fn region_joins_again_if_its_removal_is_canceled_too_late() {
+    let [a, b, _] = regions();
+    let (cluster, mut engine, id) = placed_in(&[a, b]);
+    let copy = cluster.placements()[0].copy_in(&a).unwrap();
+    let leaving = cluster.remove_from_placement(id.name, a, false).unwrap();
+    settle(&mut leaving.clone(), &mut engine, id);
+    let canceled = leaving.add_to_placement(id.name, a).unwrap();
+    let reversed = canceled.remove_from_placement(id.name, b, false).unwrap();
+    for mut cluster in [canceled, reversed] {
+        settle(&mut cluster, &mut engine.clone(), id);
+        assert!(cluster.placements()[0].serving_regions().eq([a, b]));
+        assert_eq!(cluster.obsolete, [(a, copy)]);
+    }
+}
+
 /// NATS deleted streams that were missing from its metadata (nats-server issues 4410 and 5382).
 #[test]
 fn copy_is_obsolete_only_after_a_recorded_removal() {

@@ -78,6 +78,6 @@ impl Worker for ChunkScrubber {
         let batches = stored.usage().bytes / BATCH_BYTES + 1;
         activity.set_progress(done, Some(batches.max(done)));
         let pause = self.interval / u32::try_from(batches).unwrap_or(u32::MAX);
-        Ok(Next::After(pause.max(THROTTLE.delay(started_at))))
+        Ok(Next::Throttled(pause.max(THROTTLE.delay(started_at))))
     }
 }

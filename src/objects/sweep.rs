@@ -371,6 +371,6 @@ impl Worker for SpaceWorker {
         if has_freed {
             return Ok(Next::Scheduled);
         }
-        Ok(Next::After(SPACE_INTERVAL.max(SPACE_THROTTLE.delay(started))))
+        Ok(Next::Throttled(SPACE_INTERVAL.max(SPACE_THROTTLE.delay(started))))
     }
 }

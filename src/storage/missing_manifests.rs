@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::objects::{ChunkId, ChunkOwner, Uptime};
 use atoll_core::model::partitions::PartitionSet;
 
@@ -47,6 +48,7 @@ impl ManifestAges {
             self.0.insert(manifest, since);
             missing.partitions.insert(partition);
             missing.owners.insert(manifest.owner());
+            inject_bug!(WaitForLostManifest, missing.in_transit.insert(partition));
             let lost_at = since.plus(TRANSIT_MAX);
             if now < lost_at {
                 missing.in_transit.insert(partition);

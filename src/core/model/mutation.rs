@@ -289,6 +289,42 @@ pub enum Mutation {
     LastVersionIsCurrent,
     /// A retired pack is deleted at once, without waiting for nodes to fetch the chunks they use.
     DeletePackWithoutSurvey,
+    /// A scan that an outage has prolonged is followed by a pause of many times that duration.
+    PauseAfterOutage,
+    /// The reported redundancy is not updated when a disk fails or fills up.
+    SurveyIgnoresDisks,
+    /// The reported tolerance counts replicas that a scheme with less redundancy is about to replace.
+    IgnorePendingEncoding,
+    /// Chunks that no node has are reported as waiting to be fetched from another region.
+    ReportLostAsRemote,
+    /// A lost pack catalog is not rebuilt from the shards.
+    SkipShardAdoption,
+    /// A lost pack catalog is not rebuilt from the cold store.
+    SkipColdAdoption,
+    /// The automatic scheme of three nodes is 2+1, which survives fewer losses than three replicas.
+    DefaultToSingleParity,
+    /// Stripes that have lost a node are not encoded again if the disks are more than 70% full.
+    PreferSpaceToRedundancy,
+    /// Existing stripes keep their scheme when the operator configures another scheme.
+    IgnoreSchemeChange,
+    /// Full object disks do not affect health.
+    IgnoreFullObjectDisks,
+    /// Shards are verified only when a client reads them.
+    SkipShardScrub,
+    /// A worker whose run never ends does not affect health.
+    IgnoreStuckWorkers,
+    /// Cold data is verified only when a client reads it.
+    SkipColdScrub,
+    /// The objects of deleted packs stay in the cold store.
+    LeakColdObjects,
+    /// The maintenance of all packs waits forever for the lost chunk list of one object.
+    WaitForLostManifest,
+    /// The storage status omits the space that deleted objects will return.
+    HideReclaimableSpace,
+    /// A pack keeps its garbage for as long as one of its chunks is in use.
+    SkipRepacking,
+    /// A survey counts the shards that the catalog lists, whether or not they exist.
+    CountListedShards,
     /// The sweep deletes the shards of a pack that is still being written.
     SweepShardsInFlight,
     /// The sweep deletes the shards of a pack that is not in the catalog.

@@ -88,7 +88,7 @@ impl Scan {
         if self.has_worked {
             Next::After(interval)
         } else {
-            Next::After(interval.max(throttle.delay(started)))
+            Next::Throttled(interval.max(throttle.delay(started)))
         }
     }
 
@@ -321,6 +321,12 @@ impl Compactor {
         // Copying the live chunks before the pack can be deleted would only add to the space in use.
         let kept_bytes = live_bytes + recent_bytes;
         let is_mostly_garbage = 2 * kept_bytes < inspection.stored_bytes;
+        inject_bug!(
+            SkipRepacking,
+            if is_mostly_garbage {
+                return Ok(());
+            }
+        );
         let selection = if is_converted || (!is_urgent && is_mostly_garbage) {
             MovedChunks::All
         } else {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::durability::{Elsewhere, Holders, Redundancy};
 use atoll_core::model::health::Subject;
@@ -100,6 +101,10 @@ impl<'a> PackInspector<'a> {
             nodes: present.map(|(shard, _)| shard.node).collect(),
             needed: stripe.scheme.data.into(),
         });
+        inject_bug!(
+            CountListedShards,
+            data.forms[0].nodes = stripe.shards.iter().map(|shard| shard.node).collect()
+        );
         if health.contains(&ShardHealth::Waiting) {
             data.elsewhere = Elsewhere::Unknown;
         }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::health::{Condition, Severity, Subject};
@@ -117,6 +118,7 @@ impl RegionLayout {
                 // Every node converts stripes, so each may use only its share of the space.
                 let share = |free_percent| spare_bytes(disks, free_percent) / reports.len() as u64;
                 layout.growth_budget = layout.growth_budget.min(share(FREE_PERCENT));
+                inject_bug!(PreferSpaceToRedundancy, layout.growth_budget = share(30));
                 layout.urgent_growth_budget = layout.urgent_growth_budget.min(share(URGENT_FREE_PERCENT));
             }
             let zone = region.config.stripe_zone(*node, &staying);
@@ -197,6 +199,7 @@ impl RegionLayout {
         let redundancy = usize::from(stripe.scheme.parity).saturating_sub(lost.count());
         let adds_redundancy = usize::from(best.parity) > redundancy;
         let is_better = if layout.supports(stripe.scheme) {
+            inject_bug!(IgnoreSchemeChange, return false);
             let would_be_reverted = self.may_have_old_nodes
                 && layout.coding == Coding::Auto
                 && grows

@@ -70,7 +70,7 @@ fn next_scan(interval: Duration, started: Instant, has_worked: bool) -> Next {
     if has_worked {
         Next::Scheduled
     } else {
-        Next::After(interval.max(IDLE_THROTTLE.delay(started)))
+        Next::Throttled(interval.max(IDLE_THROTTLE.delay(started)))
     }
 }
 

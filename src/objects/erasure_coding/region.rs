@@ -10,6 +10,7 @@ use atoll_cluster::rpc::{Rpc, RpcResult, broadcast, calls};
 use atoll_cluster::state::{Counterparts, FeatureLevels, GroupTable, NodeIdentity};
 use atoll_core::config::{ObjectsOptions, RegionConfig, StorageOptions};
 use atoll_core::format::packs::PackRequest;
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::{
@@ -69,6 +70,7 @@ pub struct StorageStats {
 impl StorageStats {
     /// Returns this node's share of the engine's reclaimable space.
     pub fn reclaimable(&self) -> Reclaimable {
+        inject_bug!(HideReclaimableSpace, return Reclaimable::default());
         let mut total = *self.reclaimable_replicas.lock();
         total.merge(*self.reclaimable_packs.lock());
         total

@@ -253,7 +253,7 @@ impl Worker for Repairer {
         }
         result.map_err(external)?;
         // After changes, the next scan updates the statistics and finds any remaining work.
-        Ok(Next::After(if has_changed {
+        Ok(Next::Throttled(if has_changed {
             scan_pause.max(region.options.pack_interval / BUSY_SCANS_PER_INTERVAL)
         } else {
             scan_pause.max(region.options.pack_interval)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::objects::{DiskReport, DiskState, Pack};
 use atoll_runtime::env::{Clock as _, ShardError};
@@ -15,8 +16,9 @@ use crate::erasure_coding::region::PackRegion;
 use crate::erasure_coding::sweeper::list_shards;
 use crate::tiering::cold_scrubber::ColdScrubber;
 
-/// Limits scrubbing to 1/16 of the disks' time, like the scrubbing of replicas.
-const THROTTLE: Throttle = Throttle::new(15);
+/// Limits scrubbing to 1/16 of the disks' time, like the scrubbing of replicas. The maximum keeps
+/// one stalled read from suspending the scrubber.
+const THROTTLE: Throttle = Throttle::new(15).at_most(Duration::from_secs(10));
 /// Interval at which the chunk store adapts to changed disks.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -39,6 +41,7 @@ pub(crate) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
 
 /// Reads every shard. The store then reports the corrupt shards to the repairer's probes.
 async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failure> {
+    inject_bug!(SkipShardScrub, return Ok(()));
     // A pass can take days, so a node that restarts often must not always start at the same place.
     let first = (region.clock.now().as_millis() / 1000) as u8;
     for step in (0..=u8::MAX).filter(|_| region.should_scan_catalog()) {
@@ -138,6 +141,7 @@ fn cold_store_failing() -> Condition {
 
 /// Returns a warning if no disk can store new object data.
 fn out_of_space(disks: &[DiskReport]) -> Option<Condition> {
+    inject_bug!(IgnoreFullObjectDisks, return None);
     let has_room = disks.iter().any(|disk| disk.state == DiskState::Healthy);
     let is_any_full = disks.iter().any(|disk| disk.state == DiskState::Full);
     (is_any_full && !has_room).then(|| Condition {

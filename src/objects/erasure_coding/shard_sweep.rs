@@ -183,6 +183,7 @@ impl<'a> ShardSweep<'a> {
         description: &PackDescription,
         need: &Need,
     ) -> Result<bool, RequestError> {
+        inject_bug!(SkipShardAdoption, return Ok(false));
         let orphans = self.orphans;
         let Some(stripe) = self.find_shards(id, &description.stripe).await else {
             return Ok(false);

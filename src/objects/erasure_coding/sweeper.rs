@@ -276,7 +276,7 @@ impl Worker for ColdSweeper {
             let started = Instant::now();
             result = Box::pin(self.compare(directories)).await;
             self.scanned_at = result.is_ok().then(Instant::now);
-            self.pause = IDLE_THROTTLE.delay(started);
+            self.pause = IDLE_THROTTLE.at_most(2 * pause).delay(started);
         }
         if !is_leader {
             for kind in [UnknownKind::ColdObjects, UnknownKind::ForeignObjects] {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::keys::meta;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::objects::{Pack, PackId, Tier};
@@ -158,6 +159,7 @@ impl ColdScrubber {
 
 impl Worker for ColdScrubber {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        inject_bug!(SkipColdScrub, return Ok(Next::Scheduled));
         if self.reader.cold.is_some() && self.reader.region.should_scan_catalog() {
             Box::pin(self.scrub(activity)).await.map_err(external)?;
         }

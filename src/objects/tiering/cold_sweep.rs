@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_core::inject_bug;
 use atoll_core::model::objects::{
     Chunk, Extent, HeldPack, Pack, PackContents, PackId, PackState, Remainder, Tier, UnknownKind,
 };
@@ -131,6 +132,7 @@ impl<'a> ColdSweep<'a> {
         let contents = self.contents(kind, object).await?;
         let need = orphans.need(&contents).await?;
         if !need.missing.is_empty() {
+            inject_bug!(SkipColdAdoption, return Ok(()));
             orphans.continue_catalog(object.catalog).await?;
             if self.is_in_current_directory(object).await? && !orphans.is_deleted(object.id).await? {
                 let pack = Pack {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use tokio::time::Instant;
 
 use crate::env::error_chain;
@@ -149,6 +150,7 @@ impl Record {
 
     /// Returns the time at which the current run became stuck, if it has.
     fn stalled_at(&self, now: Instant) -> Option<Instant> {
+        inject_bug!(IgnoreStuckWorkers, return None);
         self.polled_at
             .map(|at| at + STALL_TIMEOUT)
             .filter(|at| *at <= now)

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::time::Backoff;
 use futures_util::future::BoxFuture;
 use tokio::task::coop::consume_budget;
@@ -56,6 +57,9 @@ pub enum Next {
     Scheduled,
     /// Overrides the schedule once.
     After(Duration),
+    /// Like `After`, for a pause that is proportional to the duration of the run. The pause at most
+    /// doubles from run to run, so a run that an outage has prolonged does not suspend the worker.
+    Throttled(Duration),
     /// Finishes the worker.
     Never,
 }
@@ -123,6 +127,7 @@ impl Schedule {
             self.first_delay
         });
         let mut errors = 0_u32;
+        let mut pause = Duration::ZERO;
         loop {
             activity.enter(ActivityState::Idle);
             if let Some(backoff) = self.retry.filter(|_| errors > 0) {
@@ -154,6 +159,11 @@ impl Schedule {
             due = match result {
                 Ok(Next::Scheduled) | Err(_) => self.next_due(due, started),
                 Ok(Next::After(delay)) => after(delay),
+                Ok(Next::Throttled(delay)) => {
+                    pause = delay.min(pause.max(self.interval).saturating_mul(2));
+                    inject_bug!(PauseAfterOutage, pause = delay);
+                    after(pause)
+                }
                 Ok(Next::Never) => return Ok(()),
             };
         }

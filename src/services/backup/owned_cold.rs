@@ -98,6 +98,7 @@ impl ColdStore for OwnedColdStore {
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<(), ColdError>> {
         Box::pin(async move {
             self.prove().await?;
+            inject_bug!(LeakColdObjects, return Ok(()));
             self.inner.remove(path).await
         })
     }

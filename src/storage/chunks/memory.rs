@@ -92,6 +92,28 @@ impl ChunkMemory {
         self.0.lock().chunks.keys().copied().collect()
     }
 
+    /// Returns the chunks that are not corrupt.
+    #[must_use]
+    pub fn intact(&self) -> BTreeMap<ChunkId, Bytes> {
+        let state = self.0.lock();
+        let intact = state
+            .chunks
+            .iter()
+            .filter(|(_, stored)| stored.corruption == Corruption::None);
+        intact.map(|(id, stored)| (*id, stored.bytes.clone())).collect()
+    }
+
+    /// Returns the corrupt chunks that no read has detected.
+    #[must_use]
+    pub fn silently_corrupt(&self) -> Vec<ChunkId> {
+        let state = self.0.lock();
+        let corrupt = state
+            .chunks
+            .iter()
+            .filter(|(_, stored)| stored.corruption == Corruption::Undetected);
+        corrupt.map(|(id, _)| *id).collect()
+    }
+
     /// Returns the bytes of all stored chunks.
     #[cfg(any(test, feature = "testing"))]
     pub fn contents(&self) -> Vec<Bytes> {

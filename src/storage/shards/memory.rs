@@ -54,6 +54,36 @@ impl MemoryShards {
         self.shards.lock().keys().copied().collect()
     }
 
+    /// Returns the shards that are not corrupt.
+    #[must_use]
+    pub fn intact(&self) -> Vec<ShardId> {
+        let shards = self.shards.lock();
+        let intact = shards.iter().filter(|(_, (bytes, _))| bytes.is_some());
+        intact.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the corrupt shards that no read has detected.
+    #[must_use]
+    pub fn silently_corrupt(&self) -> Vec<ShardId> {
+        let shards = self.shards.lock();
+        let corrupt = shards
+            .iter()
+            .filter(|(_, (bytes, state))| bytes.is_none() && *state == ShardState::Present);
+        corrupt.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the descriptions that are stored with the shards.
+    #[must_use]
+    pub fn descriptions(&self) -> Vec<PackDescription> {
+        self.descriptions.lock().values().cloned().collect()
+    }
+
+    /// Simulates the loss of a shard's file.
+    pub fn lose(&self, id: ShardId) {
+        self.shards.lock().remove(&id);
+        self.descriptions.lock().remove(&id);
+    }
+
     /// Returns the data of all intact shards.
     #[must_use]
     pub fn contents(&self) -> Vec<Bytes> {

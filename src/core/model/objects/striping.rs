@@ -9,6 +9,7 @@ use std::str::FromStr;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::ids::{NodeId, Zone};
 use crate::model::limits;
 use crate::model::objects::pack::{PackId, Stripe};
@@ -179,6 +180,12 @@ impl StripeLayout {
     /// scheme tolerates at least as many failed nodes as a Raft group of the region.
     #[must_use]
     pub fn scheme(&self) -> Option<Scheme> {
+        inject_bug!(
+            DefaultToSingleParity,
+            if self.coding == Coding::Auto && self.nodes.len() == 3 {
+                return Some(Scheme::new(2, 1));
+            }
+        );
         let is_safe =
             |scheme: &Scheme| usize::from(scheme.parity) >= self.factor / 2 && scheme.fits(&self.nodes);
         let mut mirrors = (0..self.factor).rev().map(|parity| Scheme::new(1, parity as u8));

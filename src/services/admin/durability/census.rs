@@ -7,10 +7,11 @@ use std::time::Duration;
 use atoll_cluster::rpc::calls::{self, ChunkIdPage};
 use atoll_cluster::rpc::{Rpc, RpcResult, broadcast};
 use atoll_core::format::{HeldPartitions, SurveyResult};
+use atoll_core::inject_bug;
 use atoll_core::model::durability::{Check, DurabilityFindings, Elsewhere, Holders, Redundancy};
 use atoll_core::model::health::Subject;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::{ChunkId, DiskState, StorageReport};
+use atoll_core::model::objects::{ChunkId, Coding, DiskState, StorageReport};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::records::RowId;
 use atoll_core::model::{RequestError, limits};
@@ -173,6 +174,7 @@ impl<'a> Census<'a> {
         };
         census.count_partitions().await;
         Box::pin(census.count_chunks()).await?;
+        census.limit_to_scheme();
         let lost = census.name(&census.lost).await;
         let unavailable = &census.name(&census.unavailable).await - &lost;
         let result = SurveyResult {
@@ -183,6 +185,21 @@ impl<'a> Census<'a> {
             unavailable,
         };
         Ok((result, census.check.iter().flat_map(Check::reasons).collect()))
+    }
+
+    /// Limits the tolerance of object data to the parity of an explicit scheme. The region can
+    /// encode the data and release its other copies at any time after the survey.
+    fn limit_to_scheme(&mut self) {
+        inject_bug!(IgnorePendingEncoding, return);
+        let Coding::Fixed(scheme) = self.inventory.pack_region.config.coding else {
+            return;
+        };
+        let parity = usize::from(scheme.parity);
+        for (subject, tally) in &mut self.findings.tallies {
+            if *subject != Subject::Rows {
+                tally.tolerance = tally.tolerance.map(|tolerance| tolerance.min(parity));
+            }
+        }
     }
 
     fn count(&mut self, data: &Redundancy) {
@@ -411,6 +428,12 @@ impl<'a> Census<'a> {
         pending.retain(|(_, data)| {
             data.is_unreadable() || (data.subject == Subject::Chunks && data.tolerance() == Some(0))
         });
+        inject_bug!(
+            ReportLostAsRemote,
+            for (_, data) in &mut pending {
+                data.elsewhere = Elsewhere::OtherRegion;
+            }
+        );
         let nodes: Vec<_> = self
             .replicator
             .all_sources()

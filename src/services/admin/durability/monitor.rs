@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use atoll_cluster::health::DatedSurvey;
 use atoll_cluster::rpc::broadcast;
+use atoll_core::inject_bug;
 use atoll_core::model::durability::{DurabilityState, Tally};
+use atoll_core::model::health::{Condition, Subject};
 use atoll_core::model::ids::NodeId;
 use atoll_runtime::supervision::{
     Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
@@ -32,6 +34,11 @@ pub(crate) struct DurabilityMonitor {
     surveyor: Arc<DurabilitySurveyor>,
     /// The responding and the staying members at this node's last survey.
     surveyed: [BTreeSet<NodeId>; 2],
+    /// The problems of the region's disks at that survey. A disk that fails takes copies with it.
+    disk_problems: Vec<(NodeId, Condition)>,
+    /// Limit on the pause after the next survey. An outage can prolong a survey, so the pause at
+    /// most doubles.
+    pause_max: Duration,
     /// Time of the next survey if all data is complete.
     idle_due: Instant,
     /// Time of the next survey if copies are missing.
@@ -46,6 +53,8 @@ impl DurabilityMonitor {
             move || Self {
                 surveyor: Arc::clone(&surveyor),
                 surveyed: Default::default(),
+                disk_problems: Vec::new(),
+                pause_max: IDLE_INTERVAL,
                 idle_due: Instant::now(),
                 repair_due: Instant::now(),
             },
@@ -94,6 +103,17 @@ impl DurabilityMonitor {
         (responding, shortest)
     }
 
+    fn current_disk_problems(&self) -> Vec<(NodeId, Condition)> {
+        let inventory = &self.surveyor.inventory;
+        let mut conditions = inventory.cache().view.lock().conditions.clone();
+        let local = inventory.conditions.all().into_iter();
+        conditions.extend(local.map(|condition| (inventory.identity.node, condition)));
+        conditions.retain(|(_, condition)| condition.subject == Subject::Disks);
+        inject_bug!(SurveyIgnoresDisks, conditions.clear());
+        conditions.sort_by_key(|(node, _)| *node);
+        conditions
+    }
+
     fn is_due(&self, shortest_uptime: Duration) -> bool {
         let Some(survey) = self.surveyor.inventory.cache().survey() else {
             return true;
@@ -121,14 +141,22 @@ impl Worker for DurabilityMonitor {
         }
         let (responding, shortest_uptime) = self.exchange().await;
         let members = [inventory.reachable(), inventory.staying()];
+        let disk_problems = self.current_disk_problems();
+        let has_changed = members != self.surveyed || disk_problems != self.disk_problems;
         if responding.first() == Some(&inventory.identity.node)
-            && (members != self.surveyed || self.is_due(shortest_uptime))
+            && (has_changed || self.is_due(shortest_uptime))
         {
             let started = Instant::now();
             self.surveyor.survey(None).await.map_err(external)?;
             self.surveyed = members;
-            self.idle_due = Instant::now() + IDLE_THROTTLE.delay(started).max(IDLE_INTERVAL);
-            self.repair_due = Instant::now() + REPAIR_THROTTLE.delay(started);
+            self.disk_problems = disk_problems;
+            let idle_pause = IDLE_THROTTLE
+                .at_most(self.pause_max)
+                .delay(started)
+                .max(IDLE_INTERVAL);
+            self.idle_due = Instant::now() + idle_pause;
+            self.repair_due = Instant::now() + REPAIR_THROTTLE.at_most(self.pause_max).delay(started);
+            self.pause_max = 2 * idle_pause;
         }
         Ok(Next::Scheduled)
     }

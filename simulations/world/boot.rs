@@ -310,6 +310,7 @@ impl Boot {
             raft_entries_kept: self.machine.raft_entries_retained,
             supported_level: self.machine.supported_level,
             start_empty: false,
+            backup_io: self.machine.external.connect(self.machine.site.to_string()),
             scratch: std::env::temp_dir(),
             fingerprint: atoll_storage::DirectoryFingerprint::default(),
             is_replica_id_confirmed: false,

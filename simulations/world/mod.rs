@@ -10,6 +10,8 @@ mod boot;
 mod chunks;
 mod committer;
 pub mod disk;
+pub mod external;
+mod external_client;
 mod gateway;
 mod membership;
 pub mod network;
@@ -38,6 +40,7 @@ pub use self::gateway::{CallResult, Gateway};
 pub use self::membership::Membership;
 
 use self::disk::{CrashedWrite, DiskSpeed, SimDisk};
+use self::external::ExternalStore;
 use self::gateway::Endpoints;
 use self::network::{Fabric, Paths};
 use self::process::{ExitReason, Machine, Process, ProcessStatus};
@@ -88,6 +91,7 @@ pub struct World {
     /// Number of gateways created.
     gateways: Cell<u64>,
     fabric: Fabric,
+    external: ExternalStore,
     seed: u64,
     speed: DiskSpeed,
     boots: u64,
@@ -115,6 +119,7 @@ impl World {
         };
         let regions = machines.region_ids().filter(|_| params.has_packs);
         let cold: BTreeMap<_, _> = regions.map(|region| (region, Arc::default())).collect();
+        let external = ExternalStore::new(seed, recorder.clone());
         let node = |site: Site| {
             let rng = Rng::new(seed, &format!("disk of {site}"));
             let machine = Machine {
@@ -124,6 +129,7 @@ impl World {
                 disk: Arc::new(SimDisk::new(site, params.disk, rng, recorder.clone())),
                 hosts_placements: params.has_placement,
                 cold: cold.get(&site.region).cloned(),
+                external: external.clone(),
                 clock: Arc::default(),
                 fabric: fabric.clone(),
                 has_torn_tail: false,
@@ -162,6 +168,7 @@ impl World {
             endpoints: Arc::new(Mutex::new(endpoints)),
             gateways: Cell::new(0),
             fabric,
+            external,
             seed,
             speed: params.disk,
             boots: 0,
@@ -185,6 +192,10 @@ impl World {
 
     pub fn recorder(&self) -> &Recorder {
         &self.fabric.recorder
+    }
+
+    pub fn external(&self) -> &ExternalStore {
+        &self.external
     }
 
     pub fn fabric(&self) -> &Fabric {

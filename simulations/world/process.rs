@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::boot::{Boot, PendingReplies};
 use super::disk::{CrashedWrite, SimDisk};
+use super::external::ExternalStore;
 use super::gateway::Incoming;
 use super::network::Fabric;
 use super::placement::Mounted;
@@ -36,6 +37,7 @@ pub struct Machine {
     pub hosts_placements: bool,
     /// The region's cold store, if it has one.
     pub cold: Option<Arc<MemoryCold>>,
+    pub external: ExternalStore,
     pub clock: Arc<SimClock>,
     pub fabric: Fabric,
     /// Whether the last crash tore a write. A real store detects this when it is opened.

@@ -10,7 +10,7 @@ use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::objects::{ChunkId, ChunkScope, Tier};
 use atoll_runtime::env::store::Store;
 use atoll_runtime::env::{ColdError, ColdTier};
-use atoll_services::backup::{OwnedColdStore, S3ColdStore};
+use atoll_services::backup::{OwnedColdStore, S3ColdStore, system_io};
 use atoll_storage::PackCatalog;
 use atoll_storage::partition::ReadError;
 use bytes::Bytes;
@@ -44,7 +44,7 @@ pub(super) async fn validate(
         }
         return Ok(());
     };
-    let store = S3ColdStore::open(&config.target, cluster.cluster, options.region).await?;
+    let store = S3ColdStore::open(&system_io(), &config.target, cluster.cluster, options.region).await?;
     let tier = ColdTier::new(Arc::new(store));
     let key = tokio::fs::read(config.target.key_file.as_deref().unwrap_or(Path::new(""))).await;
     let mut settings = blake3::Hasher::new();
@@ -78,7 +78,7 @@ pub(super) async fn attach(
     let Some(config) = &cluster.region(&region)?.cold else {
         return Ok(None);
     };
-    let store = S3ColdStore::open(&config.target, cluster.cluster, region).await?;
+    let store = S3ColdStore::open(&ports.backup_io, &config.target, cluster.cluster, region).await?;
     let store = Arc::new(OwnedColdStore::new(store));
     ports.cold = Some(ColdTier::new(Arc::<OwnedColdStore>::clone(&store)));
     Ok(Some(store))

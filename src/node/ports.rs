@@ -12,6 +12,7 @@ use atoll_runtime::env::store::{Committer, Store};
 use atoll_runtime::env::{ChunkStore, Clock, ColdTier, Entropy, Network, ShardStore};
 use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::TraceOptions;
+use atoll_services::backup::BackupIo;
 use atoll_services::cdc::sink::SinkConnector;
 use atoll_storage::{Database, DirectoryFingerprint};
 
@@ -64,6 +65,8 @@ pub struct NodePorts {
     pub audit: Option<Arc<AuditLog>>,
     /// Directory for the temporary files of backups and restores. Created on demand.
     pub scratch: PathBuf,
+    /// Access to backup targets, the cold store and temporary databases.
+    pub backup_io: Arc<dyn BackupIo>,
     /// Distinguishes the data directory from its copies.
     pub fingerprint: DirectoryFingerprint,
     /// Storage for the engines of placements. If `None`, no such engines are started.
@@ -93,6 +96,7 @@ impl NodePorts {
             new_incarnation: self.new_incarnation,
             tracing: self.tracing.clone(),
             scratch: self.scratch.clone(),
+            backup_io: Arc::clone(&self.backup_io),
             auth_key: self.access.auth_key_fingerprint(),
         }
     }
@@ -120,6 +124,7 @@ pub struct EnginePorts {
     pub(crate) new_incarnation: bool,
     pub(crate) tracing: TraceOptions,
     pub(crate) scratch: PathBuf,
+    pub(crate) backup_io: Arc<dyn BackupIo>,
     /// Fingerprint of `auth.key`, which is sent in handshakes.
     pub(crate) auth_key: Option<[u8; 32]>,
 }

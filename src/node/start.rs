@@ -18,6 +18,7 @@ use atoll_runtime::env::store::{Store, StoreError};
 use atoll_runtime::env::{Clock as _, Network as _, SystemClock, SystemEntropy, error_chain};
 use atoll_runtime::supervision::Supervisor;
 use atoll_services::admin::{ConfigProvider, EncryptionAdmin, ReloadMode};
+use atoll_services::backup::system_io;
 use atoll_services::cdc::sink::NetworkSinks;
 use atoll_storage::{
     CommitterThread, DirectoryFingerprint, DiskOwner, Disks, FileChunks, FileShards, Identity, RocksStore,
@@ -394,6 +395,7 @@ impl NodeResources {
             tracing: self.options.tracing.clone(),
             access,
             audit: Some(Arc::clone(&self.audit)),
+            backup_io: system_io(),
             scratch: self.options.data.join(SCRATCH_DIRECTORY),
             fingerprint: with_component(
                 "the data directory",

@@ -26,6 +26,7 @@ use atoll_runtime::env::{
 use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::TraceOptions;
 use atoll_services::admin::FixedConfiguration;
+use atoll_services::backup::system_io;
 use atoll_services::cdc::sink::NetworkSinks;
 use atoll_storage::partition::{InitialSync, set_all_synced};
 use atoll_storage::{ExpectedIdentity, MemoryChunks, MemoryShards, MemoryStore, check_or_create, read};
@@ -95,6 +96,7 @@ pub fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
         supported_level: FeatureLevel::LATEST,
         start_empty: false,
+        backup_io: system_io(),
         scratch: std::env::temp_dir(),
         fingerprint: atoll_storage::DirectoryFingerprint::default(),
         // Skips confirming the replica ID with other regions.

@@ -26,7 +26,7 @@ use crate::admin::{
     ConfigProvider, DepartureSurvey, Departures, EncryptionAdmin, Inspector, Inventory, NodeAdmin,
     PlacementAdmin, RegionAdmin, ReplicationAdmin,
 };
-use crate::backup::{BackupService, ColdClaim, Jobs};
+use crate::backup::{BackupIo, BackupService, ColdClaim, Jobs};
 use crate::cdc::RegionLog;
 use crate::cdc::feed::Feeds;
 use crate::cdc::sink::{SinkConnector, SinkService};
@@ -46,6 +46,7 @@ pub struct ServiceParts {
     pub encryption: Option<Arc<dyn EncryptionAdmin>>,
     /// Directory for the temporary files of backups and restores.
     pub scratch: PathBuf,
+    pub backup_io: Arc<dyn BackupIo>,
     /// The claim on the region's cold store, if this engine maintains it.
     pub cold_claim: Option<ColdClaim>,
 }
@@ -282,6 +283,7 @@ fn backup_service(
         global_iam: Arc::clone(&metadata.iam),
         placement_admin: Arc::clone(placement_admin),
         configs: cluster.backups.clone(),
+        io: parts.backup_io,
         scratch: parts.scratch,
         disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
         global_bucket_names: cluster.objects.global_names,

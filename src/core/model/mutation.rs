@@ -343,6 +343,26 @@ pub enum Mutation {
     AdviseRestoreForCorruptNode,
     /// A finalization succeeds as soon as one node has started it.
     FinalizeReportsEarly,
+    /// A backup's manifest is replaced without a condition, so a stalled write overwrites a newer one.
+    OverwriteBackupManifest,
+    /// A restore treats an object as intact without reading its data.
+    RestoreTrustsMetadata,
+    /// The default restore point omits the changes whose timestamps are ahead of the wall clock.
+    RestoreCutByWallClock,
+    /// New snapshots keep referring to the chunks in damaged backup files.
+    ReuseDamagedBackupChunks,
+    /// A full restore opens a placement before the placement's own backup is restored.
+    OpenUnrestoredPlacement,
+    /// A backup gains no restore points while a region is unreachable.
+    RestorePointsNeedAllRegions,
+    /// A restore without a time deletes and overwrites the writes after the newest restore point.
+    RestoreReplacesNewerRows,
+    /// A restore omits a namespace's quota.
+    RestoreOmitsSetting,
+    /// A prune deletes the chunks that only the archived log refers to.
+    PruneChunksOfLog,
+    /// A prune expires restore points according to the local clock alone.
+    PruneByLocalClock,
     /// An upgraded node writes its newest formats before the upgrade is finalized.
     UseFormatBeforeFinalize,
     /// An upgrade is finalized without the nodes that are unreachable.

@@ -95,6 +95,7 @@ impl Engine {
             configuration: hooks.configuration,
             encryption: hooks.encryption,
             scratch: base.ports.scratch.clone(),
+            backup_io: Arc::clone(&base.ports.backup_io),
             cold_claim,
         };
         let services = ServiceLayer::new(cluster, &handles, metadata, &coordinator, &objects, parts);

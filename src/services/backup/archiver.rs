@@ -13,6 +13,7 @@ use atoll_core::config::{BackupConfig, BackupLocation};
 use atoll_core::format::consumer::ConsumerId;
 use atoll_core::format::snapshot::{ChunkContent, SnapshotId, decode_chunk};
 use atoll_core::format::{LogFilter, LogRequest, codec, values};
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
@@ -79,7 +80,7 @@ impl Archiver {
                 .await
                 .map_err(|error| BackupError::access("create", location, &error))?;
         }
-        let target = Target::open(&config.target).await?;
+        let target = Target::open(&backups.io, &config.target).await?;
         let manifest = match Manifest::load(&target).await {
             Err(BackupError::NoBackup(_)) => return Ok((target, None)),
             loaded => loaded?,
@@ -152,7 +153,6 @@ impl Archiver {
             unfinished: BTreeSet::new(),
             written_bytes: 0,
             reserved_bytes: 0,
-            scratch: backups.scratch.clone(),
             clock: Arc::clone(&log.clock),
             entropy: Arc::clone(&backups.entropy),
             groups: Arc::clone(&log.groups),
@@ -288,7 +288,7 @@ impl Archiver {
         let frontier = log.frontier().await?;
         let mut position = self.writer.header().cursor.position.clone();
         let mut copy = LogCopy::new(
-            self.writer.start_batch()?,
+            self.writer.start_batch(),
             self.chunks_to_retry(log.clock.passed_time()),
         );
         for (index, partition) in log.partitions.ids().enumerate() {
@@ -310,7 +310,7 @@ impl Archiver {
                 position[index] = page.position;
                 if copy.batch.is_full() {
                     let full =
-                        std::mem::replace(&mut copy, LogCopy::new(self.writer.start_batch()?, Vec::new()));
+                        std::mem::replace(&mut copy, LogCopy::new(self.writer.start_batch(), Vec::new()));
                     self.commit_log(full, &position, None, progress).await?;
                 }
                 if position[index].covers_all(&frontier.position[index]) {
@@ -406,7 +406,8 @@ impl Archiver {
         let round = Checkpoint { time, latest };
         header.timeline.limit(horizon.max(latest));
         // The writes of an unreachable region join these restore points when they arrive.
-        let overdue = Hlc::from_wall(started_at.minus(CONFIRMATION_LAG_MAX + drift));
+        let mut overdue = Hlc::from_wall(started_at.minus(CONFIRMATION_LAG_MAX + drift));
+        inject_bug!(RestorePointsNeedAllRegions, overdue = Hlc::ZERO);
         header.timeline.resolve(frontier.resolved.max(overdue));
         if latest > horizon {
             header.timeline.resolve(latest);
@@ -435,7 +436,7 @@ impl Archiver {
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         let mut copy = SnapshotCopy {
-            batch: self.writer.start_batch()?,
+            batch: self.writer.start_batch(),
             parser: SnapshotParser::new(partition),
             references: Vec::new(),
             progress,

@@ -1,20 +1,21 @@
 //! Batches: immutable directories that consist of *pack* files and an index of the blobs in them.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind};
 use atoll_runtime::env::blocking::BlockingWork;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use merkle_hash::MerkleTree;
+use merkle_hash::{Algorithm, MerkleTree};
 use serde::{Deserialize, Serialize};
-use tempfile::TempDir;
 
 use crate::backup::error::BackupError;
-use crate::backup::target::{Target, temporary_directory};
+use crate::backup::target::Target;
 
 /// The directory that contains all batches.
 pub(super) const DIRECTORY: &str = "batches";
@@ -74,45 +75,46 @@ pub fn pack_name(number: u32) -> String {
     format!("{number:06}.pack")
 }
 
-/// Computes the Merkle root of a batch's local directory.
-pub(super) async fn merkle_root(path: PathBuf) -> Result<[u8; 32], BackupError> {
-    let hashing = BlockingWork::Threads.run_background(move || {
-        let tree = MerkleTree::builder(path.to_string_lossy())
-            .hash_names(true)
-            .build();
-        let root = tree
-            .map_err(|error| BackupError::access("hash", path.display(), &error))?
-            .root
-            .item
-            .hash;
-        Ok(root.try_into().expect("BLAKE3 hashes have 32 bytes"))
-    });
-    hashing.await?
+/// Computes the Merkle root of a batch's local directory, including any unexpected files. Blocks.
+pub(super) fn directory_root(path: &Path) -> Result<[u8; 32], BackupError> {
+    let tree = MerkleTree::builder(path.to_string_lossy())
+        .hash_names(true)
+        .build();
+    let tree = tree.map_err(|error| BackupError::access("hash", path.display(), &error))?;
+    Ok(tree
+        .root
+        .item
+        .hash
+        .try_into()
+        .expect("BLAKE3 hashes have 32 bytes"))
 }
 
-/// A local copy of a remote batch, which is needed because `merkle_hash` reads only local files.
-pub(super) struct LocalBatchCopy {
-    pub(super) path: PathBuf,
-    _parent: TempDir,
-}
+/// The hashes of a batch's files by name, which yield the same root as [`directory_root`].
+#[derive(Default)]
+pub(super) struct FileHashes(BTreeMap<String, Vec<u8>>);
 
-impl LocalBatchCopy {
-    pub(super) fn create(scratch: &Path, id: BatchId) -> Result<Self, BackupError> {
-        let parent = temporary_directory(scratch)?;
-        let path = parent.path().join(id.to_string());
-        std::fs::create_dir(&path).map_err(|error| BackupError::access("create", path.display(), &error))?;
-        Ok(Self {
-            path,
-            _parent: parent,
-        })
+impl FileHashes {
+    pub(super) async fn add(
+        &mut self,
+        blocking: BlockingWork,
+        name: &str,
+        bytes: Bytes,
+    ) -> Result<(), BackupError> {
+        let contents = blocking
+            .run_background(move || Algorithm::Blake3.compute_hash(&bytes))
+            .await?;
+        let hash = Algorithm::Blake3.compute_hash_from_slices(name.as_bytes(), &contents);
+        self.0.insert(name.to_owned(), hash);
+        Ok(())
     }
 
-    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
-        let path = self.path.join(name);
-        let writing = move || {
-            std::fs::write(&path, bytes).map_err(|error| BackupError::access("write", path.display(), &error))
-        };
-        BlockingWork::Threads.run_background(writing).await?
+    pub(super) fn root(&self, id: BatchId) -> [u8; 32] {
+        let hashes: Vec<&[u8]> = self.0.values().map(Vec::as_slice).collect();
+        let contents = Algorithm::Blake3
+            .compute_merkle_hash(&hashes)
+            .expect("every batch has an index");
+        let root = Algorithm::Blake3.compute_hash_from_slices(id.to_string().as_bytes(), &contents);
+        root.try_into().expect("BLAKE3 hashes have 32 bytes")
     }
 }
 
@@ -120,8 +122,9 @@ impl LocalBatchCopy {
 pub(super) struct BatchWriter {
     target: Target,
     id: BatchId,
-    /// `None` if the target is a local directory, in which the files are written directly.
-    local_copy: Option<LocalBatchCopy>,
+    hashes: FileHashes,
+    /// The contents of the files that have not been uploaded yet, by path.
+    queued: BTreeMap<String, Bytes>,
     index: Vec<Blob>,
     /// The blobs of the next pack.
     buffered: Vec<(BlobKind, Bytes)>,
@@ -132,13 +135,10 @@ pub(super) struct BatchWriter {
 }
 
 impl BatchWriter {
-    pub(super) fn create(target: &Target, scratch: &Path, id: BatchId) -> Result<Self, BackupError> {
-        Ok(Self {
-            local_copy: target
-                .local_path("")
-                .is_none()
-                .then(|| LocalBatchCopy::create(scratch, id))
-                .transpose()?,
+    pub(super) fn new(target: &Target, id: BatchId) -> Self {
+        Self {
+            hashes: FileHashes::default(),
+            queued: BTreeMap::new(),
             target: target.clone(),
             id,
             index: Vec::new(),
@@ -147,7 +147,7 @@ impl BatchWriter {
             plain_bytes: 0,
             stored_bytes: 0,
             packs: 0,
-        })
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -185,7 +185,7 @@ impl BatchWriter {
         let target = self.target.clone();
         let path = self.path(&pack_name(pack));
         let capacity = std::mem::take(&mut self.buffered_bytes) + ENVELOPE_CAPACITY * blobs.len();
-        let sealing = BlockingWork::Threads.run_background(move || {
+        let sealing = self.target.io.blocking().run_background(move || {
             let mut file = Vec::with_capacity(capacity);
             let mut index = Vec::new();
             for (kind, plain) in blobs {
@@ -211,10 +211,27 @@ impl BatchWriter {
 
     async fn write(&mut self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
         self.stored_bytes += bytes.len() as u64;
-        match &self.local_copy {
-            Some(local_copy) => local_copy.write(name, bytes).await,
-            None => self.target.put(&self.path(name), bytes).await,
+        self.hashes
+            .add(self.target.io.blocking(), name, bytes.clone())
+            .await?;
+        let path = self.path(name);
+        // Concurrent writes hide the latency of a remote target, but do not speed up a directory.
+        let is_local = self.target.local_path(&path).is_some();
+        self.queued.insert(path, bytes);
+        if is_local || self.queued.len() >= PACKS_IN_FLIGHT {
+            self.upload_queued().await?;
         }
+        Ok(())
+    }
+
+    async fn upload_queued(&mut self) -> Result<(), BackupError> {
+        let files = std::mem::take(&mut self.queued);
+        let mut uploads = Vec::new();
+        for (path, bytes) in &files {
+            uploads.push(self.target.put(path, bytes.clone()));
+        }
+        try_join_all(uploads).await?;
+        Ok(())
     }
 
     /// Seals the batch and makes its files durable at the target.
@@ -224,32 +241,13 @@ impl BatchWriter {
         }
         self.write(INDEX, self.target.encode(&self.path(INDEX), &self.index))
             .await?;
-        let staged = self.local_copy.as_ref().map(|local_copy| local_copy.path.clone());
-        let local = staged
-            .or_else(|| self.target.local_path(&directory(self.id)))
-            .unwrap_or_default();
-        let root = merkle_root(local.clone()).await?;
-        if self.local_copy.is_some() {
-            let names = (0..self.packs).map(pack_name).chain([INDEX.to_owned()]);
-            let uploads: Vec<_> = names.map(|name| self.upload(local.join(&name), name)).collect();
-            stream::iter(uploads)
-                .buffer_unordered(PACKS_IN_FLIGHT)
-                .try_collect::<()>()
-                .await?;
-        }
+        self.upload_queued().await?;
         Ok(BackupBatch {
             id: self.id,
             kind,
             bytes: self.stored_bytes,
-            root,
+            root: self.hashes.root(self.id),
         })
-    }
-
-    async fn upload(&self, staged: PathBuf, name: String) -> Result<(), BackupError> {
-        let bytes = tokio::fs::read(&staged)
-            .await
-            .map_err(|error| BackupError::access("read", staged.display(), &error))?;
-        self.target.put(&self.path(&name), bytes.into()).await
     }
 }
 
@@ -319,7 +317,9 @@ impl BatchReader {
                 .open_blob(&path, blob.range.start, sealed)
                 .map(|plain| (blob, plain))
         };
-        BlockingWork::Threads
+        self.target
+            .io
+            .blocking()
             .run_background(move || blobs.into_iter().map(open).collect())
             .await?
     }
@@ -335,5 +335,30 @@ impl BatchReader {
             .copied()
             .map(ChunkHash)
             .collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::model::time::WallTime;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn root_of_file_hashes_matches_root_of_directory() {
+        let id = BatchId {
+            created_at: WallTime::from_millis(1),
+            random: 2,
+        };
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join(id.to_string());
+        std::fs::create_dir(&path).unwrap();
+        let mut hashes = FileHashes::default();
+        for name in std::iter::once(INDEX.to_owned()).chain((0..5).map(pack_name)) {
+            let bytes = Bytes::from(name.repeat(3));
+            std::fs::write(path.join(&name), &bytes).unwrap();
+            hashes.add(BlockingWork::Inline, &name, bytes).await.unwrap();
+            assert_eq!(hashes.root(id), directory_root(&path).unwrap());
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Object data in a backup. Each chunk is stored once, whichever objects refer to it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use atoll_core::format::manifest;
 use atoll_core::model::ids::PartitionId;
@@ -93,9 +93,9 @@ impl StoredChunks {
         mut references: Vec<Reference>,
         progress: &JobProgressTracker,
     ) -> Result<Vec<ChunkHash>, BackupError> {
-        let mut hashes = HashSet::new();
+        let mut hashes = BTreeSet::<ChunkHash>::new();
         let mut failed = HashSet::new();
-        let mut batch = writer.start_batch()?;
+        let mut batch = writer.start_batch();
         let mut archived: Option<ChunkReader> = None;
         while !references.is_empty() {
             let mut needed = std::mem::take(&mut references);
@@ -135,7 +135,7 @@ impl StoredChunks {
                     batch.add(BlobKind::Chunk(chunk.id.into()), bytes).await?;
                 }
                 if batch.is_full() {
-                    let full = std::mem::replace(&mut batch, writer.start_batch()?);
+                    let full = std::mem::replace(&mut batch, writer.start_batch());
                     writer.commit_batch(full.finish(BatchKind::Chunks).await?).await?;
                 }
             }

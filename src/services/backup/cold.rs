@@ -4,6 +4,7 @@
 //! big-endian length and a blob (see `envelope`) that holds a chunk's ID followed by its bytes.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use atoll_core::config::{BackupLocation, BackupTarget};
 use atoll_core::model::ids::{ClusterName, RegionId};
@@ -14,9 +15,9 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
-use tokio::task::spawn_blocking;
 
 use crate::backup::error::BackupError;
+use crate::backup::io::BackupIo;
 use crate::backup::target::Target;
 
 const LENGTH_BYTES: usize = size_of::<u32>();
@@ -46,6 +47,7 @@ pub struct S3ColdStore {
 impl S3ColdStore {
     /// Reads the key and the credentials. Does not contact the store.
     pub async fn open(
+        io: &Arc<dyn BackupIo>,
         config: &BackupTarget,
         cluster: ClusterName,
         region: RegionId,
@@ -56,7 +58,7 @@ impl S3ColdStore {
                 .trim_start_matches('/')
                 .to_owned();
         }
-        let target = Target::open(&config).await?;
+        let target = Target::open(io, &config).await?;
         Ok(Self { target })
     }
 }
@@ -70,7 +72,7 @@ impl ColdStore for S3ColdStore {
         Box::pin(async move {
             let target = self.target.clone();
             let name = path.to_owned();
-            let sealing = spawn_blocking(move || {
+            let sealing = self.target.io.blocking().run(move || {
                 let mut file = Vec::new();
                 let mut ranges = Vec::new();
                 for (id, bytes) in chunks {
@@ -98,7 +100,11 @@ impl ColdStore for S3ColdStore {
                 .await?;
             let target = self.target.clone();
             let name = path.to_owned();
-            let opening = spawn_blocking(move || target.open_blob(&name, range.start.into(), &stored));
+            let opening = self
+                .target
+                .io
+                .blocking()
+                .run(move || target.open_blob(&name, range.start.into(), &stored));
             let record = opening.await.map_err(unavailable)??;
             Ok(record.slice(ChunkId::BYTES.min(record.len())..))
         })
@@ -114,7 +120,7 @@ impl ColdStore for S3ColdStore {
                     Ok(target.open_blob(&name, offset.into(), record)?)
                 })
             };
-            spawn_blocking(parse).await.map_err(unavailable)?
+            self.target.io.blocking().run(parse).await.map_err(unavailable)?
         })
     }
 

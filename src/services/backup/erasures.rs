@@ -45,11 +45,11 @@ impl KnownErasures {
         }
         later.extend(
             latest
-                .run(move |image| erasures_after(&image.store, archived))
+                .run(move |image| erasures_after(image.store(), archived))
                 .await?,
         );
         let recorded = latest
-            .run(|image| erasures_after(&image.store, Hlc::default()))
+            .run(|image| erasures_after(image.store(), Hlc::default()))
             .await?;
         Ok(Self { later, recorded })
     }

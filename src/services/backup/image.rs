@@ -21,28 +21,24 @@ use atoll_core::model::records::rows::{self, Row};
 use atoll_core::model::records::{RecordId, RowId, RowSource as _};
 use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
 use atoll_core::model::time::Hlc;
-use atoll_crypto::{Cipher, random};
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::format_wall_time;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use atoll_storage::partition::StoredRows;
-use atoll_storage::{RocksConfig, RocksStore};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
-use tempfile::TempDir;
 
 use crate::backup::batch::{BatchReader, BlobKind};
 use crate::backup::error::BackupError;
+use crate::backup::io::ScratchStore;
 use crate::backup::manifest::Manifest;
 use crate::backup::repair::intact;
-use crate::backup::target::{Target, temporary_directory};
+use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
 /// The cut that includes every archived change.
 pub(super) const END: Hlc = Hlc(u64::MAX);
-/// Size of the temporary database's memtables, and of its block cache.
-const MEMORY_BYTES: usize = 32 << 20;
 
 /// Splits the record stream of a snapshot into the partition state and the rows.
 pub(super) struct SnapshotParser {
@@ -87,7 +83,7 @@ pub(super) enum ImageContents {
     Everything,
 }
 
-/// The disk space for temporary databases and downloads.
+/// The disk space for temporary databases.
 #[derive(Clone, Copy)]
 pub struct ScratchSpace<'a> {
     pub(super) directory: &'a Path,
@@ -107,7 +103,8 @@ impl<'a> ScratchSpace<'a> {
 
 /// The rows of a backup at one point in time. Dropping the image deletes its files.
 pub(super) struct Image {
-    pub(super) store: RocksStore,
+    database: ScratchStore,
+    blocking: BlockingWork,
     pub(super) partitions: PartitionCount,
     /// The stored names of the namespaces that have, or once had, rows.
     pub(super) namespaces: Mutex<BTreeSet<Namespace>>,
@@ -117,7 +114,6 @@ pub(super) struct Image {
     at: Hlc,
     /// Whether every change up to `at` is known to be archived.
     is_complete: bool,
-    _directory: TempDir,
 }
 
 /// The first batch of a partition that is missing or corrupt.
@@ -202,7 +198,7 @@ impl Image {
             *partition == SYSTEM_PARTITION || !matches!(contents, ImageContents::Nothing)
         });
         loop {
-            let image = Self::create(manifest, at, contents.clone(), scratch).await?;
+            let image = Self::create(target, manifest, at, contents.clone(), scratch).await?;
             image.load(target, manifest, &bases, progress).await?;
             let mut has_older = false;
             for (partition, damage) in &*image.damaged.lock() {
@@ -231,7 +227,7 @@ impl Image {
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         let bases = bases_at(&manifest.batches, from);
-        let image = Self::create(manifest, through, ImageContents::Everything, scratch).await?;
+        let image = Self::create(target, manifest, through, ImageContents::Everything, scratch).await?;
         image.load(target, manifest, &bases, progress).await?;
         image.check_intact()
     }
@@ -265,7 +261,7 @@ impl Image {
 
     /// Reads the namespace settings. The rows reveal any generation whose record is missing.
     pub(super) fn settings(&self) -> Result<NamespaceCatalog, BackupError> {
-        let settings = NamespaceCatalog::load(&self.store)?;
+        let settings = NamespaceCatalog::load(self.store())?;
         if self.damaged.lock().contains_key(&SYSTEM_PARTITION) {
             for stored in &*self.namespaces.lock() {
                 settings.on_rows_changed(stored);
@@ -282,36 +278,32 @@ impl Image {
     }
 
     async fn create(
+        target: &Target,
         manifest: &Manifest,
         at: Hlc,
         contents: ImageContents,
         scratch: ScratchSpace<'_>,
     ) -> Result<Arc<Self>, BackupError> {
-        let directory = temporary_directory(scratch.directory)?;
+        let io = Arc::clone(&target.io);
+        let blocking = io.blocking();
+        let parent = scratch.directory.to_owned();
         let reserve_bytes = scratch.reserve_bytes;
-        let partitions = manifest.header.partitions;
-        let is_complete = manifest.header.timeline.contains(at);
-        let opening = BlockingWork::Threads.run(move || {
-            let config = RocksConfig {
-                block_cache_bytes: MEMORY_BYTES,
-                memtable_bytes: MEMORY_BYTES,
-                disk_reserve_bytes: reserve_bytes,
-            };
-            // The key is never stored, so files that a crash leaves behind are unreadable.
-            let cipher = Arc::new(Cipher::new(&random()));
-            let (store, _) = RocksStore::open_with(directory.path(), config, Some(cipher))?;
-            Ok::<_, BackupError>(Self {
-                store,
-                partitions,
-                namespaces: Mutex::default(),
-                damaged: Mutex::default(),
-                contents,
-                at,
-                is_complete,
-                _directory: directory,
-            })
-        });
-        Ok(Arc::new(opening.await??))
+        let creating = blocking.run(move || io.create_scratch(&parent, reserve_bytes));
+        let database = creating.await??;
+        Ok(Arc::new(Self {
+            database,
+            blocking,
+            partitions: manifest.header.partitions,
+            namespaces: Mutex::default(),
+            damaged: Mutex::default(),
+            contents,
+            at,
+            is_complete: manifest.header.timeline.contains(at),
+        }))
+    }
+
+    pub(super) fn store(&self) -> &dyn Store {
+        self.database.store.as_ref()
     }
 
     async fn load(
@@ -430,7 +422,7 @@ impl Image {
         work: impl FnOnce(&Self) -> Result<T, BackupError> + Send + 'static,
     ) -> Result<T, BackupError> {
         let image = Arc::clone(self);
-        BlockingWork::Threads.run_background(move || work(&image)).await?
+        self.blocking.run_background(move || work(&image)).await?
     }
 
     fn includes(&self, record: &RecordId) -> bool {
@@ -464,7 +456,7 @@ impl Image {
                 }
             }
         }
-        Ok(self.store.write(&[set], Durability::Deferred)?)
+        Ok(self.store().write(&[set], Durability::Deferred)?)
     }
 
     fn put(&self, set: &mut WriteSet, record: &RecordId, key: &[u8], row: &[u8]) {
@@ -517,7 +509,7 @@ impl Image {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(entry) => {
                         let stored = StoredRows {
-                            store: &self.store,
+                            store: self.store(),
                             partition,
                         }
                         .row(entry.key())?;

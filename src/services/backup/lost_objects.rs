@@ -4,6 +4,7 @@
 //! write, and it preserves version IDs, locks, part boundaries and encryption.
 
 use atoll_core::format::manifest;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
 use atoll_core::model::objects::Chunk;
@@ -109,6 +110,7 @@ impl ObjectRepair<'_> {
         key: &Key,
         version: &ObjectVersion,
     ) -> Result<Checked, BackupError> {
+        inject_bug!(RestoreTrustsMetadata, return Ok(Checked::Intact));
         let partition = partition_of(bucket, key, self.backups.identity.partitions);
         let mut has_lists = matches!(version.bytes, ObjectBytes::Manifests(_));
         let mut ids = version.chunks();

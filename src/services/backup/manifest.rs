@@ -5,7 +5,6 @@
 //! page have a copy, which is used if the original is missing or corrupt.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -321,7 +320,6 @@ pub(super) struct ManifestWriter {
     pub(super) written_bytes: u64,
     /// Size of the file in [`RESERVE`].
     pub(super) reserved_bytes: usize,
-    pub(super) scratch: PathBuf,
     pub(super) clock: Arc<ClusterClock>,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) groups: Arc<GroupTable>,
@@ -356,10 +354,10 @@ impl ManifestWriter {
         }
     }
 
-    pub(super) fn start_batch(&mut self) -> Result<BatchWriter, BackupError> {
+    pub(super) fn start_batch(&mut self) -> BatchWriter {
         let id = self.new_id();
         self.unfinished.insert(id);
-        BatchWriter::create(&self.target, &self.scratch, id)
+        BatchWriter::new(&self.target, id)
     }
 
     /// Reserves enough space to rewrite the whole manifest.

@@ -2,6 +2,7 @@
 //!
 //! The storage format, from the bottom up:
 //!
+//! - `io` is the port for secrets, S3 clients, temporary databases and blocking work.
 //! - `target` accesses a directory or an S3 bucket, and `replace` adds conditional writes.
 //! - `claim` proves from the `sites` that this cluster owns a target, also for `owned_cold`.
 //! - `envelope` compresses, encrypts and checksums each blob.
@@ -30,6 +31,7 @@ mod envelope;
 mod erasures;
 mod error;
 mod image;
+mod io;
 mod jobs;
 mod live_requests;
 mod lost_objects;
@@ -60,6 +62,7 @@ mod worker;
 pub use cold::S3ColdStore;
 pub use error::BackupError;
 pub use image::ScratchSpace;
+pub use io::{BackupIo, ScratchStore, system_io};
 pub use jobs::{BackupJobRecord, JobKind, Jobs};
 pub use manifest::Manifest;
 pub use owned_cold::{ColdClaim, OwnedColdStore};

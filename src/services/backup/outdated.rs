@@ -39,7 +39,7 @@ pub(super) async fn check_current(
             format_wall_time(newest)
         ))
     };
-    let neighbors = neighbors(&config.target).await.unwrap_or_else(|error| {
+    let neighbors = neighbors(backups, &config.target).await.unwrap_or_else(|error| {
         progress.warn(&format!("could not search for newer backups: {error}"));
         Vec::new()
     });
@@ -48,7 +48,7 @@ pub(super) async fn check_current(
             .configs
             .iter()
             .any(|other| other.target.location == location);
-        if !is_configured && is_successor(&config.target, manifest, &location).await {
+        if !is_configured && is_successor(backups, &config.target, manifest, &location).await {
             return Err(outdated(&format!("but the backup at {location} is newer")));
         }
     }
@@ -64,16 +64,23 @@ pub(super) async fn check_current(
 }
 
 /// Opens another location with the key and the credentials of `source`.
-async fn open_at(source: &BackupTarget, location: BackupLocation) -> Result<Target, BackupError> {
+async fn open_at(
+    backups: &BackupService,
+    source: &BackupTarget,
+    location: BackupLocation,
+) -> Result<Target, BackupError> {
     let config = BackupTarget {
         location,
         ..source.clone()
     };
-    Target::open(&config).await
+    Target::open(&backups.io, &config).await
 }
 
 /// Lists the locations next to `source`, where every recovery creates its new targets.
-async fn neighbors(source: &BackupTarget) -> Result<Vec<BackupLocation>, BackupError> {
+async fn neighbors(
+    backups: &BackupService,
+    source: &BackupTarget,
+) -> Result<Vec<BackupLocation>, BackupError> {
     let neighbor = |name: &str| match &source.location {
         BackupLocation::Directory(path) => BackupLocation::Directory(path.with_file_name(name)),
         BackupLocation::S3 { bucket, prefix } => {
@@ -84,15 +91,20 @@ async fn neighbors(source: &BackupTarget) -> Result<Vec<BackupLocation>, BackupE
             }
         }
     };
-    let parent = open_at(source, neighbor("")).await?;
+    let parent = open_at(backups, source, neighbor("")).await?;
     let names = parent.list("").await?;
     Ok(names.iter().map(String::as_str).map(neighbor).collect())
 }
 
 /// Returns whether `location` has a newer backup of the same data. A backup with another key is
 /// recognized only by its name.
-async fn is_successor(source: &BackupTarget, manifest: &Manifest, location: &BackupLocation) -> bool {
-    let Ok(target) = open_at(source, location.clone()).await else {
+async fn is_successor(
+    backups: &BackupService,
+    source: &BackupTarget,
+    manifest: &Manifest,
+    location: &BackupLocation,
+) -> bool {
+    let Ok(target) = open_at(backups, source, location.clone()).await else {
         return false;
     };
     let subject = |of: &Manifest| (of.header.cluster, of.header.placement.map(|id| id.name));

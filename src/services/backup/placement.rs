@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use atoll_cluster::metadata::RestoreState;
 use atoll_cluster::tables::{RecordCodec, SystemRecord, record_ids};
 use atoll_core::format::{agreement, decode_region_list};
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord, Transit};
@@ -107,7 +108,7 @@ impl PlacementPlan {
         if !restore.request.is_whole_cluster() || backups.is_placed() {
             return Ok(Self::default());
         }
-        let mut definitions = restore.image.run(|image| definitions(&image.store)).await?;
+        let mut definitions = restore.image.run(|image| definitions(image.store())).await?;
         let list = backups.peers.list();
         definitions.retain_mut(|placement| {
             placement.members.retain(|member| {
@@ -174,6 +175,7 @@ impl PlacementPlan {
             .filter_map(|(_, assignment)| assignment.location())
             .collect();
         for name in used {
+            inject_bug!(OpenUnrestoredPlacement, continue);
             let expectation = RestoreState::expect_data(admin.get(name)?.id);
             backups.iam.write(expectation).await?;
         }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use atoll_core::inject_bug;
 use atoll_core::model::services::backup::{BatchId, BatchKind, bases_at, expire};
 use atoll_core::model::time::{Hlc, WallTime};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -134,12 +135,14 @@ pub(super) async fn referenced_chunks(
     writer: &mut ManifestWriter,
     progress: &JobProgressTracker,
 ) -> Result<Option<HashSet<ChunkHash>>, BackupError> {
-    let batches = writer
-        .manifest
-        .batches
-        .iter()
-        .filter(|batch| batch.kind != BatchKind::Chunks);
+    let mut batches = writer.manifest.batches.clone();
+    batches.retain(|batch| batch.kind != BatchKind::Chunks);
+    inject_bug!(
+        PruneChunksOfLog,
+        batches.retain(|batch| matches!(batch.kind, BatchKind::Snapshot { .. }))
+    );
     let readers: Vec<_> = batches
+        .iter()
         .map(|batch| BatchReader::new(&writer.target, batch.id))
         .collect();
     progress.start("finding unused object data", readers.len() as u64);
@@ -175,7 +178,7 @@ async fn repack(
 ) -> Result<(), BackupError> {
     progress.start("rewriting object data", sparse.len() as u64);
     while !sparse.is_empty() {
-        let mut batch = writer.start_batch()?;
+        let mut batch = writer.start_batch();
         let mut replaced = Vec::new();
         while !batch.is_full()
             && let Some((id, live)) = sparse.pop()

@@ -22,7 +22,7 @@ use atoll_core::model::services::{Event, Selector, Value};
 use atoll_objects::{StoreFailure, UploadDestination, UploadKind};
 use atoll_replication::partition::events;
 use atoll_replication::partition::reading::LiveRowReader;
-use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
+use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::access::KmsError;
@@ -204,7 +204,7 @@ impl<'a> Reconciler<'a> {
             if request.is_dry_run {
                 let prefix = settings.kms_prefix(tenant);
                 let keys = image
-                    .run(move |image| Ok(kms_keys::list(&image.store, &prefix)?))
+                    .run(move |image| Ok(kms_keys::list(image.store(), &prefix)?))
                     .await?;
                 let key = keys.iter().find(|key| key.id == id);
                 if key.is_some_and(|key| {
@@ -311,7 +311,7 @@ impl<'a> Reconciler<'a> {
                 image
                     .run(move |image| {
                         let reader = LiveRowReader {
-                            store: &image.store,
+                            store: image.store(),
                             partition,
                             now,
                         };
@@ -375,7 +375,7 @@ impl<'a> Reconciler<'a> {
         }
         self.restore
             .image
-            .run(move |image| Ok(image.store.write(&[marks], Durability::Deferred)?))
+            .run(move |image| Ok(image.store().write(&[marks], Durability::Deferred)?))
             .await
     }
 
@@ -383,7 +383,7 @@ impl<'a> Reconciler<'a> {
         let is_changed = |image: &Image, event: &Event| {
             !matches!(
                 image
-                    .store
+                    .store()
                     .get(UNCHANGED_ROWS_FAMILY, &RowKey::encode(PartitionId(0), &event.row)),
                 Ok(Some(_))
             )

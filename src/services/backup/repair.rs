@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::services::Damage;
 use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind};
 use atoll_runtime::env::Clock as _;
@@ -106,7 +107,12 @@ pub(super) async fn repair(
     progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     let writer = &mut archiver.writer;
-    archiver.chunks = StoredChunks::load(&writer.target, &mut writer.manifest).await?;
+    let mut intact_chunks = StoredChunks::load(&writer.target, &mut writer.manifest).await?;
+    inject_bug!(
+        ReuseDamagedBackupChunks,
+        intact_chunks = std::mem::take(&mut archiver.chunks)
+    );
+    archiver.chunks = intact_chunks;
     let mut damaged = writer.manifest.batches.clone();
     damaged.retain(|batch| writer.manifest.is_damaged(batch.id));
     progress.start("copying the intact parts of damaged files", damaged.len() as u64);
@@ -195,7 +201,7 @@ async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError
         .chunk_by(|one, next| one.pack == next.pack)
         .map(Vec::from)
         .collect();
-    let mut batch = archiver.writer.start_batch()?;
+    let mut batch = archiver.writer.start_batch();
     for blobs in packs {
         let path = reader.path(&pack_name(blobs[0].pack));
         let stored: Bytes = intact(reader.target.get(&path, None).await)?.unwrap_or_default();

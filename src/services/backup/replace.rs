@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
-use atoll_runtime::env::blocking::BlockingWork;
+use atoll_core::inject_bug;
 use bytes::Bytes;
 use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion};
 use serde::de::DeserializeOwned;
@@ -65,7 +65,7 @@ impl Target {
     ) -> Result<(), BackupError> {
         let is_replaced = if let Some(path) = self.local_path(name) {
             let expected = expected.bytes.clone();
-            let replacing = BlockingWork::Threads.run(move || {
+            let replacing = self.io.blocking().run(move || {
                 let staged = StagedFile::create(path, &bytes)?;
                 Ok::<_, io::Error>(staged.prepare(expected.as_deref())? && staged.commit()?)
             });
@@ -85,6 +85,10 @@ impl Target {
         expected: &FileVersion,
         bytes: Bytes,
     ) -> Result<bool, BackupError> {
+        inject_bug!(
+            OverwriteBackupManifest,
+            return self.put(name, bytes).await.map(|()| true)
+        );
         let mode = if expected.exists() {
             PutMode::Update(UpdateVersion {
                 e_tag: expected.e_tag.clone(),

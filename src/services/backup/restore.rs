@@ -176,7 +176,7 @@ impl<'a> Restore<'a> {
         let settings = image.run(Image::settings).await?;
         let resolved = cut.at.min(manifest.header.timeline.newest().unwrap_or_default());
         let erased = image
-            .run(move |image| erasures.not_reflected_in(&image.store, resolved))
+            .run(move |image| erasures.not_reflected_in(image.store(), resolved))
             .await?;
         let chunks = ChunkReader::load(target, manifest).await?;
         Ok(Self {

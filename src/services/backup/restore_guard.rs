@@ -112,7 +112,7 @@ impl BackupService {
                 continue;
             }
             let loading = async {
-                let manifest = Manifest::load(&Target::open(&config.target).await?).await?;
+                let manifest = Manifest::load(&Target::open(&self.io, &config.target).await?).await?;
                 check_source(self, &manifest).map(|()| manifest)
             };
             match loading.await {

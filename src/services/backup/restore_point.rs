@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::format_wall_time;
 use atoll_runtime::wait::RetryPolicy;
@@ -103,6 +104,10 @@ fn cut_for(manifest: &Manifest, point: RestorePoint) -> Option<(Hlc, WallTime)> 
     match (point, state.last_round) {
         (RestorePoint::EndOfLog, _) => Some((END, manifest.newest_time().unwrap_or_default())),
         (RestorePoint::Newest, Some(round)) if header.timeline.next_start().is_none() => {
+            inject_bug!(
+                RestoreCutByWallClock,
+                return Some((Hlc::from_wall(round.time), round.time))
+            );
             Some((round.latest.max(header.timeline.newest()?), round.time))
         }
         (RestorePoint::Newest, _) => Some((END, manifest.newest_time()?)),

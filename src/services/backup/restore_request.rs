@@ -1,5 +1,6 @@
 //! The parameters of a restore, and the rules that follow from them.
 
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Namespace;
@@ -102,6 +103,7 @@ impl RestoreRequest {
     /// Returns whether the operator has requested that live rows be deleted or overwritten. Only a
     /// rollback of a namespace to an explicit time implies that.
     pub(super) fn may_replace_rows(&self) -> bool {
+        inject_bug!(RestoreReplacesNewerRows, return true);
         match &self.scope {
             RestoreScope::Namespace {
                 source, destination, ..

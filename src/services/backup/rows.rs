@@ -82,7 +82,7 @@ where
 
 pub(super) fn reader_of<'a>(image: &'a Image, record: &RecordId, now: WallTime) -> LiveRowReader<'a> {
     LiveRowReader {
-        store: &image.store,
+        store: image.store(),
         partition: partition_of(&record.namespace, &record.key, image.partitions),
         now,
     }

@@ -34,6 +34,7 @@ use crate::backup::archiver::Archiver;
 use crate::backup::claim::{Claim, Purpose};
 use crate::backup::error::BackupError;
 use crate::backup::image::ScratchSpace;
+use crate::backup::io::BackupIo;
 use crate::backup::jobs::{BackupJobRecord, JobKind, Jobs};
 use crate::backup::manifest::Manifest;
 use crate::backup::owned_cold::ColdClaim;
@@ -71,7 +72,8 @@ pub struct BackupService {
     pub(crate) erasure_databases: Vec<Database>,
     pub global_iam: Arc<IamRecords>,
     pub placement_admin: Arc<PlacementAdmin>,
-    /// Directory for staged batches and restore images.
+    pub io: Arc<dyn BackupIo>,
+    /// Directory for restore images.
     pub scratch: PathBuf,
     pub disk_reserve_bytes: u64,
     pub(crate) global_bucket_names: bool,
@@ -331,7 +333,7 @@ impl BackupService {
         };
         let progress = &JobProgressTracker::default();
         let operation = Box::pin(async {
-            let target = Target::open(&self.config(job.backup)?.target).await?;
+            let target = Target::open(&self.io, &self.config(job.backup)?.target).await?;
             check_source(self, &Manifest::load(&target).await?)?;
             match &job.kind {
                 JobKind::Restore(request) => Restore::run(self, &job, request, &target, progress).await,

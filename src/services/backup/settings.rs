@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_core::inject_bug;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::namespaces::usage::Quota;
@@ -71,6 +72,7 @@ impl SettingsPlan<'_> {
                 after.default_consistency = (!is_repeated).then_some(default_consistency);
             }
             after.quota_records = (records != live.quota.records).then_some(records);
+            inject_bug!(RestoreOmitsSetting, after.quota_records = None);
             after.quota_bytes = (bytes != live.quota.bytes).then_some(bytes);
             after.limit = (limit != live.limit).then_some(limit);
         }

@@ -1,5 +1,7 @@
 //! The admin API's view of backups and jobs, which the CLI also builds without a running cluster.
 
+use std::sync::Arc;
+
 use atoll_client::admin::backups::{
     Backup, BackupJobKind, BackupJobState, Backups, JobProgress, RestorableRange,
 };
@@ -7,11 +9,12 @@ use atoll_core::config::BackupConfig;
 use atoll_runtime::env::format_wall_time;
 use futures_util::future::join_all;
 
-use crate::backup::{BackupError, JobKind, Manifest, Target};
+use crate::backup::{BackupError, BackupIo, JobKind, Manifest, Target};
 use crate::jobs::{JobState, Report};
 
 /// Describes each backup, with the state of its target if `should_read` returns true.
 pub async fn describe_backups(
+    io: &Arc<dyn BackupIo>,
     configs: &[BackupConfig],
     should_read: impl Fn(&BackupConfig) -> bool,
 ) -> Backups {
@@ -20,7 +23,7 @@ pub async fn describe_backups(
         let reads_target = should_read(config);
         pending.push(async move {
             if reads_target {
-                describe_target(config).await
+                describe_target(io, config).await
             } else {
                 describe_config(config)
             }
@@ -44,13 +47,13 @@ fn describe_config(config: &BackupConfig) -> Backup {
     }
 }
 
-async fn load_manifest(config: &BackupConfig) -> Result<Manifest, BackupError> {
-    let target = Target::open(&config.target).await?;
+async fn load_manifest(io: &Arc<dyn BackupIo>, config: &BackupConfig) -> Result<Manifest, BackupError> {
+    let target = Target::open(io, &config.target).await?;
     Manifest::load(&target).await
 }
 
-async fn describe_target(config: &BackupConfig) -> Backup {
-    match load_manifest(config).await {
+async fn describe_target(io: &Arc<dyn BackupIo>, config: &BackupConfig) -> Backup {
+    match load_manifest(io, config).await {
         Err(error) => Backup {
             error: Some(error.to_string()),
             ..describe_config(config)

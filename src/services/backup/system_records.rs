@@ -65,7 +65,7 @@ pub async fn find_unusable_key(
     .await?;
     image.check_intact()?;
     let search = image.run(move |image| {
-        let store = &image.store;
+        let store = image.store();
         let auth_key = auth_key.as_ref();
         for record in record_ids(store, &Namespace::iam(), "")? {
             if let Some(id) = access_key::id_of(&record)
@@ -243,7 +243,7 @@ impl Restore<'_> {
             // A tenant may have keys but only placed buckets, which are in another backup.
             let all = self
                 .image
-                .run(|image| Ok(kms_keys::tenants(&image.store)?))
+                .run(|image| Ok(kms_keys::tenants(image.store())?))
                 .await?;
             tenants.extend(all.into_iter().map(|tenant| (tenant, tenant)));
         }
@@ -252,7 +252,7 @@ impl Restore<'_> {
             let prefix = self.settings.kms_prefix(from);
             let keys = self
                 .image
-                .run(move |image| Ok(kms_keys::list(&image.store, &prefix)?))
+                .run(move |image| Ok(kms_keys::list(image.store(), &prefix)?))
                 .await?;
             let mut usable = keys.iter().filter(|key| key.secret.is_some());
             if let Some(key) = usable.find(|key| from != to || live.reveal(from, key, |_| ()).is_err()) {
@@ -274,7 +274,7 @@ impl Restore<'_> {
     pub(super) async fn restore_handlers(&self) -> Result<(), BackupError> {
         let listing = self
             .image
-            .run(|image| Ok(record_ids(&image.store, &Namespace::system(), "")?));
+            .run(|image| Ok(record_ids(image.store(), &Namespace::system(), "")?));
         for record in listing.await? {
             if let Some(name) = merge_handler::name_of(&record) {
                 let tenant = namespace::namespace_of(&record).and_then(|owner| owner.tenant());
@@ -320,7 +320,7 @@ impl Restore<'_> {
         to: Option<Tenant>,
     ) -> Result<bool, BackupError> {
         let record = merge_handler_record(&self.settings.handler_prefix(from), name);
-        let reading = self.image.run(move |image| Ok(record.get(&image.store)?));
+        let reading = self.image.run(move |image| Ok(record.get(image.store())?));
         let Some(module) = reading.await? else {
             return Ok(false);
         };

@@ -1,40 +1,24 @@
 //! Access to the files of a backup, in a directory or in an S3 bucket.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use async_trait::async_trait;
 use atoll_core::config::{BackupLocation, BackupTarget};
 use atoll_core::format::codec;
-use atoll_net::https::{ClientTls, HttpClient, http_client};
-use atoll_runtime::env::error_chain;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use http_body_util::BodyExt as _;
-use object_store::aws::AmazonS3Builder;
-use object_store::client::{
-    HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
-};
 use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientOptions, GetOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
-use parking_lot::Mutex;
+use object_store::{GetOptions, ObjectStore, ObjectStoreExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::backup::envelope::{BlobCipher, BlobOpenError};
 use crate::backup::error::BackupError;
+use crate::backup::io::BackupIo;
 
 const KEY_BYTES_MIN: usize = 32;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time allowed for one S3 request, which transfers at most about 16 MiB.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// Number of times that the S3 client repeats a failed request.
-const RETRIES_MAX: usize = 5;
 
 /// An open backup target. Paths are relative to its root. Cloning is cheap.
 #[derive(Clone)]
@@ -42,15 +26,16 @@ pub struct Target {
     pub(super) store: Arc<dyn ObjectStore>,
     pub(super) location: Arc<BackupLocation>,
     pub(super) envelope: BlobCipher,
+    pub(super) io: Arc<dyn BackupIo>,
 }
 
 impl Target {
     /// Reads the key and the credentials. Does not contact an S3 service yet.
-    pub async fn open(config: &BackupTarget) -> Result<Self, BackupError> {
+    pub async fn open(io: &Arc<dyn BackupIo>, config: &BackupTarget) -> Result<Self, BackupError> {
         let location = &config.location;
         let mut envelope = BlobCipher::default();
         if let Some(path) = &config.key_file {
-            let secret = read_secret(path).await?;
+            let secret = io.read_secret(path).await?;
             if secret.len() < KEY_BYTES_MIN {
                 return Err(BackupError::Rejected(format!(
                     "the key in {} is shorter than {KEY_BYTES_MIN} bytes: create one with `openssl rand -hex 32`",
@@ -70,11 +55,7 @@ impl Target {
                     .with_fsync(true),
             ),
             BackupLocation::S3 { bucket, prefix } => {
-                let bucket = s3_builder(config)
-                    .await?
-                    .with_bucket_name(bucket)
-                    .build()
-                    .map_err(failed)?;
+                let bucket = io.open_bucket(config, bucket).await?;
                 Arc::new(PrefixStore::new(bucket, prefix.as_str()))
             }
         };
@@ -82,6 +63,7 @@ impl Target {
             store,
             location: Arc::new(location.clone()),
             envelope,
+            io: Arc::clone(io),
         })
     }
 
@@ -218,101 +200,5 @@ pub(super) async fn remove_directory(path: &Path) -> Result<(), BackupError> {
             Err(BackupError::access("delete", path.display(), &error))
         }
         _ => Ok(()),
-    }
-}
-
-/// Creates a directory in `parent` that is removed when the result is dropped.
-pub(super) fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir, BackupError> {
-    let created = std::fs::create_dir_all(parent).and_then(|()| tempfile::tempdir_in(parent));
-    created.map_err(|error| BackupError::access("create a directory in", parent.display(), &error))
-}
-
-async fn read_secret(path: &Path) -> Result<Vec<u8>, BackupError> {
-    let bytes = tokio::fs::read(path)
-        .await
-        .map_err(|error| BackupError::access("read", path.display(), &error))?;
-    Ok(bytes.trim_ascii().to_vec())
-}
-
-async fn s3_builder(config: &BackupTarget) -> Result<AmazonS3Builder, BackupError> {
-    let transport = Transport {
-        ca_file: config.ca_file.clone(),
-        clients: Arc::default(),
-    };
-    let retry = RetryConfig {
-        max_retries: RETRIES_MAX,
-        ..RetryConfig::default()
-    };
-    let mut builder = AmazonS3Builder::from_env();
-    if let Some(path) = &config.s3_credentials_file {
-        let text = String::from_utf8(read_secret(path).await?).unwrap_or_default();
-        let invalid = || {
-            BackupError::Rejected(format!(
-                "{} must contain ACCESS_KEY_ID:SECRET_ACCESS_KEY",
-                path.display()
-            ))
-        };
-        let (id, secret) = text.split_once(':').ok_or_else(invalid)?;
-        builder = AmazonS3Builder::new()
-            .with_access_key_id(id)
-            .with_secret_access_key(secret);
-    }
-    if let Some(endpoint) = &config.s3_endpoint {
-        builder = builder.with_endpoint(endpoint).with_allow_http(true);
-    }
-    if let Some(region) = &config.s3_region {
-        builder = builder.with_region(region);
-    }
-    Ok(builder.with_http_connector(transport).with_retry(retry))
-}
-
-/// Sends the requests of `object_store` with Atoll's HTTP client, which avoids a second TLS stack.
-#[derive(Debug, Clone)]
-struct Transport {
-    ca_file: Option<PathBuf>,
-    /// One client per TLS server name, because credentials can come from another host.
-    clients: Arc<Mutex<BTreeMap<Option<String>, HttpClient<HttpRequestBody>>>>,
-}
-
-impl HttpConnector for Transport {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<object_store::client::HttpClient> {
-        Ok(object_store::client::HttpClient::new(self.clone()))
-    }
-}
-
-#[async_trait]
-impl HttpService for Transport {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        // Every request of a backup is idempotent, so all failures are reported as retryable.
-        fn failed(error: impl std::error::Error + 'static) -> HttpError {
-            HttpError::new_boxed(HttpErrorKind::Request, error_chain(&error).into())
-        }
-        let host = request
-            .uri()
-            .host()
-            .filter(|_| request.uri().scheme_str() == Some("https"))
-            .map(str::to_owned);
-        let client = match self.clients.lock().entry(host) {
-            Entry::Occupied(entry) => entry.get().clone(),
-            Entry::Vacant(entry) => {
-                let tls = entry
-                    .key()
-                    .as_ref()
-                    .map(|host| ClientTls::new(host, self.ca_file.as_deref()));
-                entry
-                    .insert(http_client(tls.transpose().map_err(failed)?, CONNECT_TIMEOUT))
-                    .clone()
-            }
-        };
-        let exchange = async {
-            let (head, body) = client.request(request).await.map_err(failed)?.into_parts();
-            Ok(HttpResponse::from_parts(
-                head,
-                body.collect().await.map_err(failed)?.to_bytes().into(),
-            ))
-        };
-        tokio::time::timeout(REQUEST_TIMEOUT, exchange)
-            .await
-            .map_err(failed)?
     }
 }

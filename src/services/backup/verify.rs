@@ -1,12 +1,11 @@
 //! Reads a whole backup, checks it against the Merkle roots in its manifest, and replays its log.
 
 use std::collections::HashSet;
-use std::path::Path;
 
 use atoll_core::model::RequestError;
 use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
 
-use crate::backup::batch::{self, BatchReader, Blob, INDEX, LocalBatchCopy, merkle_root, pack_name};
+use crate::backup::batch::{self, BatchReader, Blob, FileHashes, INDEX, directory_root, pack_name};
 use crate::backup::chunks::hash_of;
 use crate::backup::error::BackupError;
 use crate::backup::image::{Image, ScratchSpace};
@@ -33,7 +32,7 @@ pub async fn verify(
     let mut referenced = HashSet::new();
     for batch in &manifest.batches {
         let reader = BatchReader::new(target, batch.id);
-        match verify_batch(&reader, batch, scratch.directory, progress).await {
+        match verify_batch(&reader, batch, progress).await {
             Ok(index) if batch.kind == BatchKind::Chunks => stored.extend(index.iter().filter_map(hash_of)),
             Ok(_) => referenced.extend(reader.references().await?),
             Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
@@ -106,17 +105,14 @@ async fn replay(
 async fn verify_batch(
     reader: &BatchReader,
     batch: &BackupBatch,
-    scratch: &Path,
     progress: &JobProgressTracker,
 ) -> Result<Vec<Blob>, BackupError> {
     let target = &reader.target;
     let directory = batch::directory(batch.id);
     let index = reader.index().await?;
     let local = target.local_path(&directory);
-    let local_copy = local
-        .is_none()
-        .then(|| LocalBatchCopy::create(scratch, batch.id))
-        .transpose()?;
+    let blocking = target.io.blocking();
+    let mut hashes = FileHashes::default();
     let packs = index
         .chunk_by(|one, next| one.pack == next.pack)
         .map(|blobs| (pack_name(blobs[0].pack), blobs.to_vec()));
@@ -126,15 +122,15 @@ async fn verify_batch(
         reader.open(blobs, bytes.clone(), 0).await?;
         progress.advance(bytes.len() as u64);
         progress.add_bytes(bytes.len() as u64);
-        if let Some(local_copy) = &local_copy {
-            local_copy.write(&name, bytes).await?;
+        if local.is_none() {
+            hashes.add(blocking, &name, bytes).await?;
         }
     }
-    let path = local_copy
-        .as_ref()
-        .map(|local_copy| local_copy.path.clone())
-        .or(local);
-    if merkle_root(path.unwrap_or_default()).await? != batch.root {
+    let root = match local {
+        Some(path) => blocking.run_background(move || directory_root(&path)).await??,
+        None => hashes.root(batch.id),
+    };
+    if root != batch.root {
         return Err(target.corrupt(
             &directory,
             "a file was added or changed since the manifest recorded its Merkle root",

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_cluster::state::GroupTable;
 use atoll_core::config::BackupConfig;
+use atoll_core::inject_bug;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::services::backup::BatchKind;
 use atoll_core::model::time::Hlc;
@@ -288,7 +289,8 @@ impl ArchiveWorker {
             }
             Step::Prune { repack } => {
                 let tenure = self.claim.tenure(&archiver.writer.target).await?;
-                let now = self.backups.clock.passed_time();
+                let mut now = self.backups.clock.passed_time();
+                inject_bug!(PruneByLocalClock, now = self.backups.clock.now());
                 let batches = manifest
                     .batches
                     .iter()

@@ -13,8 +13,8 @@ use atoll_core::model::services::backup::{BackupBatch, BatchKind};
 use atoll_core::model::time::WallTime;
 use atoll_node::NodePorts;
 use atoll_runtime::env::ColdTier;
-use atoll_services::backup::batch;
 use atoll_services::backup::manifest::{Manifest, ROOT, Root};
+use atoll_services::backup::{batch, system_io};
 use atoll_services::internals::Target;
 use atoll_storage::MemoryCold;
 use serde_json::json;
@@ -239,7 +239,9 @@ async fn damaged_snapshot_affects_only_its_partition() {
     source.stop().await;
 
     let builder = region(1, &target, READER);
-    let opened = Target::open(&builder.config().backups[0].target).await.unwrap();
+    let opened = Target::open(&system_io(), &builder.config().backups[0].target)
+        .await
+        .unwrap();
     let clone = builder.start().await;
     let node = &clone[0];
     let mut partitions = keys.iter().map(|key| node.partition_of("shop", key));
@@ -281,7 +283,9 @@ async fn damaged_snapshot_affects_only_its_partition() {
 
 async fn open(target: &TempDir) -> Target {
     let builder = region(1, target, READER);
-    Target::open(&builder.config().backups[0].target).await.unwrap()
+    Target::open(&system_io(), &builder.config().backups[0].target)
+        .await
+        .unwrap()
 }
 
 async fn batches(target: &TempDir) -> Vec<BackupBatch> {

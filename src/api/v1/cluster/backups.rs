@@ -202,7 +202,7 @@ async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
             .placement
             .filter(|name| !backups.placements.regions(*name).contains(&region))
     };
-    let mut list = describe_backups(&backups.configs, |config| {
+    let mut list = describe_backups(&backups.io, &backups.configs, |config| {
         !is_name_only && outside(config).is_none()
     })
     .await;

@@ -298,7 +298,7 @@ async fn verify_offline(
     let mut status = StatusLine::default();
     let mut verifying = Box::pin(async {
         backup::verify(
-            &Target::open(&config.target).await?,
+            &Target::open(&backup::system_io(), &config.target).await?,
             backup::ScratchSpace::unlimited(&std::env::temp_dir()),
             &progress,
         )
@@ -320,7 +320,14 @@ async fn verify_offline(
 
 async fn list(config: Option<&Path>, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let list = match config {
-        Some(config) => backup::describe_backups(&ClusterConfig::load(config)?.backups, |_| true).await,
+        Some(config) => {
+            backup::describe_backups(
+                &backup::system_io(),
+                &ClusterConfig::load(config)?.backups,
+                |_| true,
+            )
+            .await
+        }
         None => context.connection.client()?.backups().await?,
     };
     let mut text: Vec<String> = list.backups.iter().map(describe_backup).collect();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use atoll_auth::AuthKey;
 use atoll_core::config::{BackupConfig, ClusterConfig};
 use atoll_net::certificates::{CertificateDir, Overwrite, write_atomic};
-use atoll_services::backup::{Manifest, Target, find_unusable_key};
+use atoll_services::backup::{Manifest, Target, find_unusable_key, system_io};
 use clap::Args;
 use data_encoding::BASE64;
 use toml::Table;
@@ -128,7 +128,7 @@ async fn open_backups(
     }
     for backup in written() {
         let name = backup.name.to_string();
-        let loading = async { Manifest::load(&Target::open(&backup.target).await?).await };
+        let loading = async { Manifest::load(&Target::open(&system_io(), &backup.target).await?).await };
         match loading.await {
             Ok(_) => {
                 summary.messages.push(format!("the secrets open backup {name}"));
@@ -147,7 +147,9 @@ async fn open_backups(
 /// Checks that the access keys and KMS keys in a global backup work with the `auth.key` at `path`.
 async fn check_auth_key(backup: &BackupConfig, path: &Path, summary: &mut Summary) -> Result<(), CliError> {
     let auth_key = AuthKey::load(path).map_err(invalid)?;
-    let target = Target::open(&backup.target).await.map_err(invalid)?;
+    let target = Target::open(&system_io(), &backup.target)
+        .await
+        .map_err(invalid)?;
     match find_unusable_key(&target, auth_key).await {
         Ok(None) => {}
         Ok(Some(key)) => summary.missing.push(format!(

@@ -16,6 +16,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `runner` | Generates run parameters from seeds, executes the runs and reports the results |
+//! | `swarm` | Runs that combine random workloads, operator procedures and faults |
 //! | `campaigns` | Runs that target one feature or procedure |
 //! | `world` | The driver, and the simulated processes, network, disks and clocks |
 //! | `workload` | Clients whose operations are recorded in the history |
@@ -32,9 +33,10 @@
 //!
 //! - **A client operation:** generate it in `workload/generator.rs`, and record it in the history.
 //! - **An invariant:** add a checker to `checkers/`, or a monitor if the check needs node state.
-//! - **A feature with its own fault schedule:** add a campaign to `campaigns/`.
+//! - **A feature or an operator procedure:** add an activity to `swarm/`, as described in
+//!   `docs/internals/swarm.md`.
 //! - **A mutation:** declare it in `src/core/model/mutation.rs`, insert it with `inject_bug!`, and
-//!   list it in `runner/corpus.rs`.
+//!   list it in `swarm/mutations.rs` or `runner/corpus.rs`.
 
 #![allow(
     unreachable_pub,
@@ -49,14 +51,16 @@ mod feature_workloads;
 mod monitors;
 pub mod rng;
 mod runner;
+mod swarm;
 mod workload;
 mod world;
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{ArgGroup, Parser};
 
 use crate::campaigns::{handoffs, hubs};
 use crate::runner::campaign::{self, Campaign};
@@ -65,6 +69,7 @@ use crate::runner::{corpus, scenarios};
 /// Runs whole clusters on simulated clocks, networks and disks, and checks their invariants.
 #[derive(Debug, Parser)]
 #[command(name = "simulate")]
+#[command(group(ArgGroup::new("campaign").conflicts_with_all(["nodes", "mutations", "scenarios", "scenario", "bug"])))]
 struct Arguments {
     /// Replay one seed, and print its last events if it fails.
     #[arg(long, conflicts_with_all = ["seeds", "minutes"])]
@@ -78,38 +83,46 @@ struct Arguments {
     /// Number of nodes per region.
     #[arg(long, default_value_t = 1, conflicts_with_all = ["mutations", "scenarios"], value_parser = clap::value_parser!(u64).range(1..=5))]
     nodes: u64,
+    /// Number of seeds to run at once. The default is the number of cores.
+    #[arg(long)]
+    jobs: Option<NonZeroUsize>,
+    /// Combine random workloads, operator procedures and faults.
+    #[arg(long, group = "campaign")]
+    swarm: bool,
+    #[command(flatten)]
+    selection: swarm::Selection,
     /// Restore disks from snapshots, in regions of one, three and five nodes.
-    #[arg(long, conflicts_with_all = ["nodes", "mutations", "scenarios", "bug"])]
+    #[arg(long, group = "campaign")]
     rollbacks: bool,
     /// Grow a region, and inject faults into the splits and snapshots of its Raft groups.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "mutations", "scenarios", "bug"])]
+    #[arg(long, group = "campaign")]
     splits: bool,
     /// Destroy the majority of a Raft group, and recover the region.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     lost_quorums: bool,
     /// Add regions to a running cluster.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     regions: bool,
     /// Decommission or evict a region.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     departures: bool,
     /// Sell tickets from a bounded counter.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     tickets: bool,
     /// Lock and delete object versions.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     locks: bool,
     /// Erasure-code, repair and tier object data.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     packs: bool,
     /// Upgrade and downgrade nodes, and finalize the upgrade.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     upgrades: bool,
     /// Replace all nodes in turn, or restore a majority from snapshots, in a region with objects.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "upgrades", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     procedures: bool,
     /// Pass objects between regions through conditional writes, with hubs and placements.
-    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "upgrades", "procedures", "mutations", "scenarios", "scenario", "bug"])]
+    #[arg(long, group = "campaign")]
     handoffs: bool,
     /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
     #[arg(long, exclusive = true)]
@@ -137,7 +150,7 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations"])]
     scenarios: bool,
     /// Run one predefined scenario. With --seed: keep its parameters but use that seed.
-    #[arg(long, conflicts_with_all = ["seeds", "nodes", "rollbacks", "splits", "twice", "minutes", "mutations", "scenarios", "bug"], value_name = "NAME")]
+    #[arg(long, conflicts_with_all = ["seeds", "nodes", "twice", "minutes", "mutations", "scenarios", "bug"], value_name = "NAME")]
     scenario: Option<String>,
     /// Search for a seed that detects this mutation, or enable it for the run given by --seed.
     #[arg(long, conflicts_with_all = ["seeds", "minutes", "twice", "scenarios"], value_name = "NAME")]
@@ -161,8 +174,12 @@ pub fn main() -> ExitCode {
         Some(found) => found,
         None => None,
     };
+    if let Some(jobs) = arguments.jobs {
+        campaign::JOBS.get_or_init(|| jobs);
+    }
     let nodes = arguments.nodes;
     let flags = [
+        (arguments.swarm, Campaign::Swarm(&arguments.selection)),
         (arguments.rollbacks, Campaign::Rollbacks),
         (arguments.lost_quorums, Campaign::LostQuorums),
         (arguments.splits, Campaign::Splits),

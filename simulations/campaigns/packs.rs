@@ -17,6 +17,7 @@ use crate::faults::chaos::Chaos;
 use crate::feature_workloads::uploads::Uploads;
 use crate::rng::Rng;
 use crate::runner::params::{Faults, RunParams};
+use crate::runner::settings::Settings;
 use crate::world::World;
 use crate::world::site::Site;
 
@@ -31,9 +32,6 @@ const LOST: &str = "pack retired because it was unreadable";
 const ABORTED: &str = "unfinished pack aborted";
 pub const DELETED: &str = "retired pack deleted";
 
-/// Options for the `[storage]` table.
-pub const STORAGE_OPTIONS: &str = "pack_after_ms = 400\npack_interval_ms = 200\nrepair_after_ms = 500\n";
-
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any commit can be delayed. Runs with a quota delete packs much sooner.
 const GRACE: Duration = Duration::from_secs(30);
@@ -41,6 +39,13 @@ const GRACE: Duration = Duration::from_secs(30);
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(19 * 20);
 /// Interval at which the catalogs are checked. No pack is activated and deleted within it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Makes nodes pack and repair object data within a second.
+pub fn shorten_intervals(settings: &mut Settings) {
+    settings.set("storage", "pack_after_ms", 400);
+    settings.set("storage", "pack_interval_ms", 200);
+    settings.set("storage", "repair_after_ms", 500);
+}
 
 /// Returns the run for a seed.
 pub fn params(seed: u64) -> RunParams {

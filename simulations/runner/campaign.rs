@@ -1,8 +1,10 @@
 //! Runs many seeds in parallel and reports progress, violations and situation coverage.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -15,6 +17,7 @@ use crate::campaigns::{
 use crate::evidence::Violation;
 use crate::runner::params::RunParams;
 use crate::runner::run::{Report, run};
+use crate::swarm::{Plan, Selection};
 use crate::world::recorder::Events;
 
 /// Number of trailing trace events printed for a failed seed.
@@ -140,7 +143,9 @@ const REQUIRED_MULTI_NODE: [&str; 26] = [
 
 /// The kind of run that a campaign draws from each seed.
 #[derive(Debug, Clone, Copy)]
-pub enum Campaign {
+pub enum Campaign<'a> {
+    /// Random combinations of workloads, operator procedures and faults.
+    Swarm(&'a Selection),
     /// The full workload under crashes, partitions and disk faults.
     Faults { nodes: u64 },
     /// Disks that are restored from snapshots.
@@ -167,13 +172,14 @@ pub enum Campaign {
     Upgrades,
 }
 
-impl Campaign {
+impl Campaign<'_> {
     /// Returns the run for a seed.
     pub fn params(self, seed: u64) -> RunParams {
         match self {
             Self::Faults { nodes } => {
                 splits::with_aimed_fault(fault_params(seed, nodes).with_activity_panics().with_feeds())
             }
+            Self::Swarm(selection) => Plan::draw(seed, selection).params(),
             Self::Rollbacks => rollback::params(seed),
             Self::Splits => splits::params(seed),
             Self::LostQuorums => lost_quorum::params(seed),
@@ -193,6 +199,7 @@ impl Campaign {
         match self {
             Self::Faults { nodes: 1 } => (&REQUIRED, FULL_COVERAGE_SEEDS),
             Self::Faults { .. } => (&REQUIRED_MULTI_NODE, FULL_COVERAGE_SEEDS_MULTI_NODE),
+            Self::Swarm(_) => (&[], FULL_COVERAGE_SEEDS),
             Self::Rollbacks => (&rollback::REQUIRED, rollback::SEEDS_THAT_REACH_ALL),
             Self::Splits => (&splits::REQUIRED, 3 * splits::CYCLE),
             Self::LostQuorums => (&lost_quorum::REQUIRED, lost_quorum::SEEDS_THAT_REACH_ALL),
@@ -244,11 +251,15 @@ pub fn replay_seed(
     trace: Option<&Path>,
 ) -> bool {
     let seed = params.seed;
-    println!("{params:#?}");
+    match &params.swarm {
+        Some(plan) => println!("{plan}"),
+        None => println!("{params:#?}"),
+    }
     if let Some(logs) = logs {
         tracing_subscriber::fmt()
             .with_max_level(logs)
             .without_time()
+            .with_ansi(false)
             .init();
     }
     let report = run(params, bug, Events::Traced);
@@ -303,11 +314,15 @@ pub fn for_minutes(campaign: Campaign, minutes: u64) -> bool {
     seeds(first..u64::MAX, campaign, Duration::from_secs(minutes * 60))
 }
 
+/// Number of concurrent runs, if the command line overrides the default of one per core.
+pub static JOBS: OnceLock<NonZeroUsize> = OnceLock::new();
+
 /// Applies `work` to every item in parallel and returns the number of successes.
 pub fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) -> bool + Sync) -> usize {
     let items = Mutex::new(items);
     let successes = AtomicUsize::new(0);
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = std::thread::available_parallelism().ok();
+    let threads = JOBS.get().copied().or(cores).map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -328,9 +343,18 @@ pub fn seeds(seeds: Range<u64>, campaign: Campaign, time: Duration) -> bool {
     let started = Instant::now();
     let tally = Mutex::new(Tally::default());
     on_all_cores(seeds.take_while(|_| started.elapsed() < time), |seed| {
-        let report = run_and_trace_failure(&campaign.params(seed));
+        let params = campaign.params(seed);
+        // Swarm violations are self-contained, so they need no trace.
+        let report = if params.swarm.is_some() {
+            run(&params, None, Events::Dropped)
+        } else {
+            run_and_trace_failure(&params)
+        };
         let mut tally = tally.lock();
         tally.add(&report);
+        for feature in params.swarm.iter().flat_map(|plan| &plan.features) {
+            *tally.features.entry(feature.name()).or_default() += 1;
+        }
         if tally.runs.is_multiple_of(50) {
             let runs = tally.runs;
             let failed = tally.failed.len();
@@ -357,6 +381,8 @@ struct Tally {
     commits: usize,
     simulated: Duration,
     situations: BTreeMap<&'static str, u64>,
+    /// Number of runs with each swarm feature.
+    features: BTreeMap<&'static str, u64>,
     failed: Vec<u64>,
 }
 
@@ -369,8 +395,10 @@ impl Tally {
         for (situation, count) in &report.situations {
             *self.situations.entry(situation).or_default() += count;
         }
-        if !report.violations.is_empty() {
-            if self.failed.len() < 3 {
+        if let Some(violation) = report.violations.first() {
+            let summary = violation.to_string().replace('\n', " ");
+            println!("FAILED --seed {} {}: {summary}", report.seed, report.options);
+            if self.failed.len() < 3 && !report.trace.is_empty() {
                 show_failure(report);
             }
             self.failed.push(report.seed);
@@ -379,6 +407,9 @@ impl Tally {
 
     fn show(&self, elapsed: Duration) {
         show_situations(&self.situations);
+        for (feature, runs) in &self.features {
+            println!("{runs:>12}  runs with {feature}");
+        }
         println!(
             "{} seeds in {} s: {} operations, {} commits, {:.1} h simulated",
             self.runs,

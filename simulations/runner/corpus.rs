@@ -16,6 +16,7 @@ use crate::runner::campaign::{on_all_cores, run_and_trace_failure, show_failure}
 use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, RunParams};
 use crate::runner::run::run;
 use crate::runner::scenarios::{outage_beyond_retention, with_stray_rows};
+use crate::swarm::{Plan, mutations};
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
@@ -72,6 +73,9 @@ const ELUSIVE: [Mutation; 2] = [Mutation::IgnoreVoterFloors, Mutation::IgnoreOld
 /// Returns the seed's run configuration, biased toward the conditions that expose `bug`. Raft
 /// mutations override `nodes` to get multi-node regions.
 pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
+    if let Some(selection) = mutations::selection(bug) {
+        return Plan::draw(seed, &selection).params();
+    }
     if ROLLBACK_MUTATIONS.contains(&bug) {
         return rollback::params(seed);
     }

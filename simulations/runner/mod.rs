@@ -6,3 +6,4 @@ pub mod final_states;
 pub mod params;
 pub mod run;
 pub mod scenarios;
+pub mod settings;

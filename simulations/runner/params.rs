@@ -17,6 +17,8 @@ use crate::campaigns::rollback::Rollback;
 use crate::campaigns::splits::faults::AimedFault;
 use crate::campaigns::tickets::Sale;
 use crate::rng::Rng;
+use crate::runner::settings::Settings;
+use crate::swarm::Plan;
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 
@@ -178,6 +180,8 @@ pub struct RunParams {
     pub is_upgrade: bool,
     /// Whether [`crate::campaigns::splits`] generated the run.
     pub is_split_campaign: bool,
+    /// Replaces the usual workload and checkers with the activities of a [`crate::swarm`] plan.
+    pub swarm: Option<Plan>,
     /// Duration of the phase in which clients run and faults are injected.
     pub duration: Duration,
     /// Time limit for convergence once faults stop.
@@ -243,6 +247,7 @@ impl RunParams {
             procedure: None,
             is_upgrade: false,
             is_split_campaign: false,
+            swarm: None,
             duration: Duration::from_secs(rng.between(8, 25)),
             settle_time: SETTLE_TIME,
         }
@@ -326,33 +331,56 @@ impl RunParams {
         let count = self
             .churn
             .map_or(self.nodes, |churn| churn.grows_to.unwrap_or(self.nodes + 1));
-        let region_nodes: BTreeSet<u64> = (1..=count).collect();
+        let spares = self.swarm.as_ref().map_or(0, Plan::spare_nodes);
+        let region_nodes: BTreeSet<u64> = (1..=count + spares).collect();
         self.cluster(&vec![region_nodes; usize::try_from(self.regions).unwrap_or(0)])
+    }
+
+    fn region_name(&self, number: usize) -> String {
+        if self.hubs == 0 && self.regions <= REGION_NAMES.len() as u64 {
+            REGION_NAMES[number].to_owned()
+        } else {
+            hubs::region_name(number as u64)
+        }
+    }
+
+    /// Returns the options for a configuration file with the first `regions` regions.
+    pub fn settings(&self, regions: usize) -> Settings {
+        let mut settings = Settings::new((0..regions).map(|number| self.region_name(number)).collect());
+        settings.set("", "cluster", "'simulated'");
+        settings.set("", "partitions", self.partitions);
+        settings.set("replication", "lanes", self.lanes);
+        settings.set("replication", "batch_changes", self.batch_changes);
+        settings.set("replication", "batch_delay_ms", self.batch_delay_ms);
+        settings.set("replication", "heartbeat_interval_ms", self.heartbeat_ms);
+        settings.set("replication", "log_retention_bytes", self.retention_bytes);
+        settings.set("health", "quorum_lost_ms", QUORUM_LOST_MS);
+        settings.set("storage", "scrub_interval_ms", self.scrub_interval.as_millis());
+        let purge_interval_ms = *Rng::new(self.seed, "purge interval").pick(&[200, 1000, 3000]);
+        settings.set("storage", "purge_interval_ms", purge_interval_ms);
+        if self.has_packs {
+            crate::campaigns::packs::shorten_intervals(&mut settings);
+        }
+        if let Some(plan) = &self.swarm {
+            for definition in plan.definitions() {
+                (definition.settings)(plan, &mut settings);
+            }
+        }
+        settings
     }
 
     /// Generates and parses a configuration file with the given node numbers in each region.
     pub fn cluster(&self, nodes: &[BTreeSet<u64>]) -> ClusterConfig {
-        let mut text = format!(
-            "cluster = \"simulated\"\npartitions = {}\n\n[replication]\nlanes = {}\nbatch_changes = {}\nbatch_delay_ms = {}\nheartbeat_interval_ms = {}\nlog_retention_bytes = {}\n\n[health]\nquorum_lost_ms = {QUORUM_LOST_MS}\n\n[storage]\nscrub_interval_ms = {}\npurge_interval_ms = {}\n",
-            self.partitions,
-            self.lanes,
-            self.batch_changes,
-            self.batch_delay_ms,
-            self.heartbeat_ms,
-            self.retention_bytes,
-            self.scrub_interval.as_millis(),
-            Rng::new(self.seed, "purge interval").pick(&[200, 1000, 3000])
-        );
-        if self.has_packs {
-            text.push_str(crate::campaigns::packs::STORAGE_OPTIONS);
-        }
-        for (number, nodes) in nodes.iter().enumerate() {
-            let name = if self.hubs == 0 && self.regions <= REGION_NAMES.len() as u64 {
-                REGION_NAMES[number].to_owned()
-            } else {
-                hubs::region_name(number as u64)
-            };
+        self.cluster_with(nodes, &self.settings(nodes.len()))
+    }
+
+    /// Like [`Self::cluster`], but with the given options. Omits regions without nodes.
+    pub fn cluster_with(&self, nodes: &[BTreeSet<u64>], settings: &Settings) -> ClusterConfig {
+        let mut text = settings.global_text();
+        for (number, nodes) in nodes.iter().enumerate().filter(|(_, nodes)| !nodes.is_empty()) {
+            let name = self.region_name(number);
             let _ = write!(text, "\n[[region]]\nid = \"{name}\"\n");
+            text.push_str(&settings.region_text(&name));
             if self.has_secondary && number as u64 + 1 == self.regions {
                 text.push_str(crate::campaigns::secondaries::OPTIONS);
             }
@@ -380,6 +408,11 @@ impl RunParams {
             // Set directly, because the value is below the minimum that the parser accepts.
             cluster.objects.garbage_grace = grace;
             cluster.objects.quarantine = grace;
+        }
+        if let Some(plan) = &self.swarm {
+            for definition in plan.definitions() {
+                (definition.overrides)(plan, &mut cluster);
+            }
         }
         cluster
     }

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ use crate::runner::final_states::gather;
 use crate::runner::params::RunParams;
 use crate::workload::{Client, HOME_NAMESPACE, History, SIBLINGS_NAMESPACE, configure};
 use crate::world::network::{Path, Paths};
-use crate::world::recorder::{Events, Record};
+use crate::world::recorder::{Events, Record, Recorder};
 use crate::world::site::{Site, sites_of};
 use crate::world::{CallResult, Gateway, World, time};
 
@@ -91,15 +92,36 @@ fn install_panic_hook() {
     PANICS.take();
 }
 
-/// Runs a simulation, optionally with a deliberate bug enabled.
+/// Reports the panics since the last call as violations.
+pub fn report_panics(recorder: &Recorder) {
+    for panic in PANICS.take() {
+        recorder.report_violation("panics", panic);
+    }
+}
+
+/// Runs a simulation, optionally with a deliberate bug enabled. A panic in the simulator fails only
+/// this run.
 pub fn run(params: &RunParams, bug: Option<Mutation>, events: Events) -> Report {
     install_panic_hook();
+    let result = catch_unwind(AssertUnwindSafe(|| simulate(params, bug, events)));
+    result.unwrap_or_else(|_| {
+        let recorder = Recorder::new(events);
+        recorder.report_violation("simulator", PANICS.take().join("; "));
+        recorded_report(params, recorder.finish(), Duration::ZERO, 0)
+    })
+}
+
+fn simulate(params: &RunParams, bug: Option<Mutation>, events: Events) -> Report {
     mutation::start_simulation(bug);
     let paths = network_paths(params);
     let mut world = World::new(params, &paths, events);
     let history = History::new(world.recorder().clone());
     let mut chaos = Chaos::new(params, paths);
     chaos.set_clocks(&world);
+    if let Some(plan) = &params.swarm {
+        let operations = crate::swarm::driver::run(plan, params, &mut world, &mut chaos);
+        return departure_report(params, world, operations);
+    }
     world.sites().into_iter().for_each(|site| world.boot(site));
     bootstrap(params, &mut world);
     if let Some(operations) = run_own_workload(params, &mut world, &mut chaos) {
@@ -152,6 +174,9 @@ pub fn run(params: &RunParams, bug: Option<Mutation>, events: Events) -> Report 
 
 /// Returns the command-line options of the campaign that generates `params`.
 fn options(params: &RunParams) -> String {
+    if let Some(plan) = &params.swarm {
+        return plan.to_string();
+    }
     let option = match params.rollback {
         _ if params.is_split_campaign => "--splits",
         _ if params.procedure.is_some() => "--procedures",
@@ -197,15 +222,17 @@ fn shut_down(world: World) -> (Duration, Record) {
     let simulated = world.now().elapsed();
     let recorder = world.recorder().clone();
     drop(world);
-    for panic in PANICS.take() {
-        recorder.report_violation("panics", panic);
-    }
+    report_panics(&recorder);
     (simulated, recorder.finish())
 }
 
 /// Ends a run with its own workload, whose checks have already reported to the recorder.
 fn departure_report(params: &RunParams, world: World, operations: usize) -> Report {
     let (simulated, record) = shut_down(world);
+    recorded_report(params, record, simulated, operations)
+}
+
+fn recorded_report(params: &RunParams, record: Record, simulated: Duration, operations: usize) -> Report {
     Report {
         seed: params.seed,
         options: options(params),
@@ -329,7 +356,7 @@ pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> R
 }
 
 /// Checks that exactly one node claims leadership of each partition in every multi-node region.
-fn check_leaders(world: &World) -> Result<(), String> {
+pub fn check_leaders(world: &World) -> Result<(), String> {
     let mut leaders: BTreeMap<(RegionId, PartitionId), Vec<Site>> = BTreeMap::new();
     for (site, handles) in world.members_serving()? {
         for partition in handles

@@ -61,6 +61,8 @@ struct Node {
     process: Option<Process>,
     frozen_until: Option<Moment>,
     failed_to_start: bool,
+    /// Number of procedures that keep the node from booting.
+    holds: u32,
     /// Cluster-wide sequence number of the node's latest boot.
     boot: Option<u64>,
     /// Incarnations (creation times in seconds) of the node's previous disks.
@@ -103,7 +105,7 @@ pub struct World {
 impl World {
     /// Creates the machines for `params` without booting them.
     pub fn new(params: &RunParams, paths: &Paths, events: Events) -> Self {
-        time::set_outside(Moment::default());
+        time::reset();
         let recorder = Recorder::new(events);
         let seed = params.seed;
         let cluster = Arc::new(params.cluster(&params.initial_nodes()));
@@ -151,6 +153,7 @@ impl World {
                 process: None,
                 frozen_until: None,
                 failed_to_start: false,
+                holds: 0,
                 boot: None,
                 lost_incarnations: Vec::new(),
             };
@@ -293,9 +296,20 @@ impl World {
         self.node_mut(site).machine.supported_level = level;
     }
 
-    /// Boots a node, unless it is already up or is a spare.
+    /// Keeps a node from booting until the matching call to [`Self::release`].
+    pub fn hold(&mut self, site: Site) {
+        self.node_mut(site).holds += 1;
+    }
+
+    /// Ends one hold, and boots the node if no other hold remains.
+    pub fn release(&mut self, site: Site) {
+        self.node_mut(site).holds -= 1;
+        self.boot(site);
+    }
+
+    /// Boots a node, unless it is already up, is held or is a spare.
     pub fn boot(&mut self, site: Site) {
-        if self.is_up(site) || self.membership(site) == Membership::Spare {
+        if self.is_up(site) || self.node(site).holds > 0 || self.membership(site) == Membership::Spare {
             return;
         }
         self.boots += 1;
@@ -365,6 +379,18 @@ impl World {
             self.recorder()
                 .event(format_args!("{site} freezes until {until}"));
             self.node_mut(site).frozen_until = Some(until);
+        }
+    }
+
+    /// Advances the wall clocks, monotonic clocks and timers of all machines by whole seconds, as if
+    /// they had all been suspended. Clients, the network and [`Self::now`] are not affected.
+    pub fn skip(&mut self, duration: Duration) {
+        let duration = Duration::from_secs(duration.as_secs());
+        self.recorder()
+            .event(format_args!("all machines skip {duration:?}"));
+        time::skip(duration);
+        for process in self.nodes.values_mut().filter_map(|node| node.process.as_mut()) {
+            process.skip(duration);
         }
     }
 

@@ -8,6 +8,7 @@ use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_node::internals::Engines;
 use atoll_storage::MemoryCold;
+use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
@@ -113,7 +114,7 @@ impl Process {
         }));
         let clock = ProcessClock {
             clock: Arc::clone(&machine.clock),
-            booted: anchor.booted,
+            booted: anchor.booted + time::skipped(),
         };
         let boot = Boot {
             placements: Arc::new(Mounted::new(Arc::clone(&machine.disk), Arc::new(clock))),
@@ -146,6 +147,13 @@ impl Process {
     pub fn jump_to(&self, moment: Moment) {
         let jump = async { tokio::time::advance(moment - time::now()).await };
         time::within(self.anchor, || self.runtime.block_on(jump));
+    }
+
+    /// Advances the runtime's clock without running any task or changing the true time.
+    pub fn skip(&mut self, duration: Duration) {
+        // The first poll advances the clock.
+        self.enter(|| tokio::time::advance(duration).now_or_never());
+        self.anchor.instant += duration;
     }
 
     /// Runs `steps` more scheduler steps, so that a crash interrupts work in progress.

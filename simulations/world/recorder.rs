@@ -157,6 +157,7 @@ impl Recorder {
         let mut line = Line(String::with_capacity(128));
         // An error only means that the line was truncated.
         let _ = write!(line, "{} {text}", time::now());
+        tracing::info!(target: "simulation", "{}", line.0);
         let mut state = self.state.lock();
         state.hasher.update(line.0.as_bytes());
         state.hasher.update(b"\n");
@@ -210,6 +211,10 @@ impl Recorder {
         if state.violations.iter().all(|known| known.detail != detail) {
             state.violations.push(Violation { checker, detail });
         }
+    }
+
+    pub fn has_violations(&self) -> bool {
+        !self.state.lock().violations.is_empty()
     }
 
     /// Records a sample, keeping the maximum for each region and name.

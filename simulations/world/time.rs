@@ -29,6 +29,7 @@ pub struct Anchor {
 
 thread_local! {
     static OUTSIDE: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static SKIPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static INSIDE: Cell<Option<Anchor>> = const { Cell::new(None) };
 }
 
@@ -43,6 +44,22 @@ pub fn now() -> Moment {
 /// Returns whether the caller is running inside a simulated process.
 pub fn is_inside() -> bool {
     INSIDE.get().is_some()
+}
+
+/// Resets the time for a new run.
+pub fn reset() {
+    OUTSIDE.set(Duration::ZERO);
+    SKIPPED.set(Duration::ZERO);
+    INSIDE.set(None);
+}
+
+/// Returns the total skipped time, which the clocks of all machines include and [`now`] excludes.
+pub fn skipped() -> Duration {
+    SKIPPED.get()
+}
+
+pub(super) fn skip(duration: Duration) {
+    SKIPPED.set(skipped() + duration);
 }
 
 /// Sets the time seen by code outside any process.
@@ -65,9 +82,9 @@ pub fn true_time() -> WallTime {
 
 /// Sleeps until `moment`, or returns immediately if it has passed. Must be called inside a process.
 pub async fn sleep_until(moment: Moment) {
-    let now = now();
-    if moment > now {
-        tokio::time::sleep(moment - now).await;
+    // Skipping time ends a sleep early.
+    while moment > now() {
+        tokio::time::sleep(moment - now()).await;
     }
 }
 
@@ -90,7 +107,7 @@ impl SimClock {
         let skew = *self.0.lock();
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
         let drift = micros(now.saturating_sub(skew.since)).saturating_mul(skew.drift_ppm) / 1_000_000;
-        let true_micros = EPOCH_SECONDS * 1_000_000 + micros(now).cast_unsigned();
+        let true_micros = EPOCH_SECONDS * 1_000_000 + micros(now + skipped()).cast_unsigned();
         WallTime::from_micros(true_micros.saturating_add_signed(skew.offset_micros + drift))
     }
 
@@ -113,7 +130,7 @@ impl SimClock {
 #[derive(Debug)]
 pub struct ProcessClock {
     pub clock: Arc<SimClock>,
-    /// True time at boot.
+    /// True time at boot, including skipped time.
     pub booted: Moment,
 }
 
@@ -123,7 +140,7 @@ impl Clock for ProcessClock {
     }
 
     fn tick(&self) -> Tick {
-        let since = (now() - self.booted).as_micros();
+        let since = (now() + skipped() - self.booted).as_micros();
         Tick::from_micros(u64::try_from(since).unwrap_or(u64::MAX))
     }
 }

@@ -1,0 +1,3 @@
+//! Faults that a swarm seed can enable.
+
+pub mod transient;

@@ -1,0 +1,59 @@
+//! The list of features that a swarm seed can enable.
+
+use super::{Definition, faults, workloads};
+
+/// Declares [`Feature`] and maps each variant to its definition.
+macro_rules! features {
+    ($($name:ident => $definition:expr,)*) => {
+        /// A workload, an operator procedure or a kind of fault.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        #[derive(clap::ValueEnum, strum::EnumIter, strum::IntoStaticStr)]
+        #[strum(serialize_all = "kebab-case")]
+        pub enum Feature {
+            $($name,)*
+        }
+
+        impl Feature {
+            pub fn definition(self) -> Definition {
+                match self {
+                    $(Self::$name => $definition,)*
+                }
+            }
+        }
+    };
+}
+
+features! {
+    // Basic workloads.
+    Records => workloads::basic::RECORDS,
+    Objects => workloads::basic::OBJECTS,
+
+    // Transient faults.
+    Crashes => faults::transient::CRASHES,
+    Freezes => faults::transient::FREEZES,
+    Partitions => faults::transient::PARTITIONS,
+    SlowLinks => faults::transient::SLOW_LINKS,
+    DiskErrors => faults::transient::DISK_ERRORS,
+    Panics => faults::transient::PANICS,
+
+    // Durability and permanent losses.
+
+    // Backups.
+
+    // Node and region procedures.
+
+    // Placements.
+
+    // Deletion.
+
+    // Sinks, encryption and tiering.
+
+    // Clocks.
+}
+
+impl Feature {
+    /// Returns the name that `--only` and `--without` accept.
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}

@@ -1,0 +1,26 @@
+//! The `--swarm` campaign: each seed combines a random subset of workloads, operator procedures and
+//! faults, and checks safety, honesty and liveness (decision 0131).
+//!
+//! A [`Plan`] selects the [features](Feature). Each feature runs as an [`Activity`], which uses the
+//! cluster through a [`Context`] and records its writes in the [ledger].
+
+mod activity;
+mod containers;
+mod context;
+pub mod driver;
+mod faults;
+mod feature;
+mod http;
+mod ledger;
+pub mod mutations;
+mod operator;
+mod plan;
+mod workloads;
+
+pub use self::activity::{Activity, Definition};
+pub use self::containers::{Container, Kind};
+pub use self::context::{Context, Property};
+pub use self::feature::Feature;
+pub use self::http::{Call, Reply, Target};
+pub use self::ledger::{Key, Level, Outcome};
+pub use self::plan::{Plan, Selection, Shape};

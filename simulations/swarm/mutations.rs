@@ -1,0 +1,35 @@
+//! The features and shapes with which the swarm campaign detects each mutation.
+
+use atoll_core::model::mutation::Mutation;
+
+use super::{Feature, Selection, Shape};
+
+/// Returns the runs that expose `bug`, or `None` if another campaign detects it.
+pub fn selection(bug: Mutation) -> Option<Selection> {
+    Some(match bug {
+        // Durability and permanent losses.
+
+        // Backups.
+
+        // Node and region procedures.
+
+        // Placements.
+
+        // Deletion.
+
+        // Sinks, encryption and tiering.
+
+        // Basic workloads and clocks.
+        Mutation::ForgetReferences => only(1, 1, &[Feature::Objects]),
+        _ => return None,
+    })
+}
+
+/// Selects `features` in a cluster of `regions` regions with `nodes` nodes each.
+fn only(regions: u64, nodes: u64, features: &[Feature]) -> Selection {
+    Selection {
+        only: features.to_vec(),
+        without: Vec::new(),
+        shape: Some(Shape { regions, nodes }),
+    }
+}

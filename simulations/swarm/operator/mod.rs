@@ -1,0 +1,1 @@
+//! Administrative procedures, which use the same API as the CLI.

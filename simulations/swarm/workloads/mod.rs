@@ -1,0 +1,3 @@
+//! Clients that write and delete data, and check the results.
+
+pub mod basic;

@@ -91,6 +91,11 @@ impl World {
         self.faults.get(&region).copied().unwrap_or(0)
     }
 
+    /// Installs the configuration that a machine reads at its next boot.
+    pub fn install_configuration(&mut self, site: Site, cluster: &Arc<ClusterConfig>) {
+        self.node_mut(site).machine.cluster = Arc::clone(cluster);
+    }
+
     /// Installs a configuration on a machine, and triggers a reload if its process is serving.
     pub fn configure(&mut self, site: Site, cluster: &Arc<ClusterConfig>) {
         let should_reload = self.is_serving(site) && !self.is_stopping(site);

@@ -114,7 +114,7 @@ impl World {
         let machines = Arc::new(params.machines());
         let sites = sites_of(&machines);
         let is_used = |site: &Site| cluster.node(&site.node).is_ok();
-        let is_reconfigurable = !sites.iter().all(is_used);
+        let is_reconfigurable = params.swarm.is_some() || !sites.iter().all(is_used);
         let endpoints = Endpoints {
             listed: sites.iter().copied().filter(is_used).collect(),
             ..Endpoints::default()

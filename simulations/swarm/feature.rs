@@ -49,6 +49,9 @@ features! {
     // Sinks, encryption and tiering.
 
     // Clocks.
+    ClockJumps => faults::clocks::CLOCK_JUMPS,
+    ClusterClockJumps => faults::clocks::CLUSTER_CLOCK_JUMPS,
+    TimeSkips => faults::clocks::TIME_SKIPS,
 }
 
 impl Feature {

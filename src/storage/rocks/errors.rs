@@ -84,6 +84,11 @@ fn with_file(database: &Path, text: &str) -> String {
     }
 }
 
+/// Returns whether a write was rejected because of a stall. Such a write has no effect.
+pub(crate) fn is_stall(error: &rocksdb::Error) -> bool {
+    error.kind() == ErrorKind::Incomplete && error.as_ref().ends_with("Write stall")
+}
+
 fn is_lock_held(text: &str) -> bool {
     // The first message means that another process holds the lock, the second that this process
     // does.

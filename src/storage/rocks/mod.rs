@@ -19,6 +19,7 @@ mod errors;
 pub(crate) mod open;
 pub(crate) mod options;
 mod shred;
+mod stalls;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_kit;
 mod view;
@@ -406,12 +407,20 @@ impl Store for RocksStore {
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
         self.reserve.admit(sets)?;
-        self.recover()?;
-        let db = self.engine()?;
-        let batch = self.batch(&db, sets);
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
-        db.write_opt(batch, &options).map_err(|error| {
+        options.set_no_slowdown(true);
+        let written = loop {
+            self.recover()?;
+            let db = self.engine()?;
+            let batch = self.batch(&db, sets);
+            let bytes = batch.size_in_bytes();
+            match db.write_opt(batch, &options) {
+                Err(error) if errors::is_stall(&error) => stalls::pause(&db, bytes),
+                written => break written,
+            }
+        };
+        written.map_err(|error| {
             let error = errors::from_write(&self.dir, &error);
             if matches!(error, StoreError::OutcomeUnknown { .. }) {
                 self.needs_reopen.store(true, Ordering::Release);

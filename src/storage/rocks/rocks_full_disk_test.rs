@@ -124,15 +124,8 @@ fn reopen_is_deferred_during_scan() {
 }
 
 /// Writes until the store fails. Returns the error and the number of acknowledged writes.
-///
-/// Waits for flushes between writes to avoid a RocksDB deadlock. If a flush runs out of space while
-/// a writer is stalled in `DBImpl::DelayWrite`, that writer never returns, even after space is
-/// freed, because recovery in `DBImpl::ResumeImpl` waits for it.
 fn write_until_error(store: &RocksStore, from: u32) -> (StoreError, u32) {
     for number in from.. {
-        while is_flushing(store) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
         // The value is incompressible, so SST files take as much space as the write-ahead log.
         let value: Vec<u8> = (0..200_000u32)
             .map(|n| (n ^ number).wrapping_mul(2_654_435_761).to_be_bytes()[1])
@@ -142,14 +135,6 @@ fn write_until_error(store: &RocksStore, from: u32) -> (StoreError, u32) {
         }
     }
     unreachable!("the volume is finite")
-}
-
-/// Returns whether a flush is pending and no flush has failed.
-fn is_flushing(store: &RocksStore) -> bool {
-    let db = store.engine().unwrap();
-    let waiting = db.property_int_value_cf(handle(&db, Family::Rows), "rocksdb.num-immutable-mem-table");
-    let failed = db.property_int_value("rocksdb.background-errors");
-    waiting.unwrap() > Some(0) && failed.unwrap() == Some(0)
 }
 
 fn count(store: &RocksStore) -> u32 {
@@ -239,4 +224,33 @@ fn reserve_prevents_disk_exhaustion() {
     );
     assert_eq!(store.generation(), 1);
     drop(store);
+}
+
+#[test]
+fn stalled_write_fails_when_a_flush_finds_a_full_disk() {
+    const MIB: usize = 1024 * 1024;
+    let Some(volume) = SmallVolume::mount(96) else {
+        println!("skipped: mounting a small volume is not allowed here");
+        return;
+    };
+    let (store, _) = open(volume.path());
+    let db = store.database().unwrap();
+    db.set_options_cf(handle(&db, Family::Rows), &[("max_write_buffer_number", "2")])
+        .unwrap();
+    drop(db);
+    let mut value = vec![0; 50 * MIB];
+    blake3::Hasher::new().finalize_xof().fill(&mut value);
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let writer = std::thread::spawn(move || {
+        // The volume cannot hold this value twice. Its flush fails after the next writes have filled
+        // the second memtable.
+        put(&store, "large", &value);
+        let sets = [single_put(b"small", &value[..MIB])];
+        while store.write(&sets, Durability::Synced).is_ok() {}
+        sender.send(()).unwrap();
+    });
+    receiver
+        .recv_timeout(Duration::from_secs(60))
+        .expect("the stalled write returns");
+    writer.join().unwrap();
 }

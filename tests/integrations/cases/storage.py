@@ -484,7 +484,7 @@ def storage_features(sandbox):
             node.options = 'disks = [{ path = "disk1" }]\n'
 
     tables = STORAGE + KEY_FILES + '\n[auth]\nanonymous = "admin"\n' + manual_backup(sandbox.directory / "backup", key_file=backup_key)
-    cluster = sandbox.cluster("features", tables, regions=REGIONS[:2], nodes=3, partitions=4, prepare=prepare)
+    cluster = sandbox.cluster("features", tables, regions=REGIONS[:2], nodes=4, partitions=4, prepare=prepare)
     sign_in(sandbox, cluster)
     east, west = map(cluster.nodes_of, REGIONS[:2])
     objects, placed, marker = Objects(), Objects(), secrets.token_hex(16)
@@ -545,7 +545,8 @@ def storage_features(sandbox):
         del objects[key]
 
     note("recovering a region's packs from the other region")
-    for node in east[:2]:
+    # Four nodes use 2+2 stripes, which survive the loss of two nodes.
+    for node in east[:3]:
         destroy(node)
     for key in cold.sizes(f"features/{REGIONS[0]}"):
         cold.s3.delete_object(Bucket="backups", Key=key)

@@ -114,7 +114,7 @@ async fn commands_return_expected_output_and_exit_codes() {
     cluster.us().wait_for_link("eu-west", "paused").await;
     // `atoll status` times out after three seconds, which a busy machine can exceed.
     wait_until("status shows the pause", async || {
-        let output = at_us(&["status"]).expect(0);
+        let output = at_us(&["status"]);
         check(
             output.stdout.contains("paused") && output.stdout.contains("ap-south"),
             &output.stdout,

@@ -27,7 +27,11 @@ pub(crate) async fn run(command: UpgradeCommand, context: &mut Context) -> Resul
         UpgradeCommand::Finalize => client.finalize_upgrade().await?,
     };
     context.show(&raw, &format!("{}\n\n{}", table(&upgrade), summary(&upgrade)))?;
-    if let UpgradeState::Unrecognized(state) = &upgrade.state {
+    outcome(&upgrade.state)
+}
+
+fn outcome(state: &UpgradeState) -> Result<CommandOutcome, CliError> {
+    if let UpgradeState::Unrecognized(state) = state {
         return Err(CliError::Input(format!(
             "this binary does not recognize the upgrade state {state:?}: use a newer atoll binary"
         )));
@@ -77,4 +81,16 @@ fn summary(upgrade: &Upgrade) -> String {
         "The cluster is at feature level {level}. {advice}{}",
         obstacle.unwrap_or_default()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_of_a_newer_node_fails_the_command() {
+        assert_eq!(outcome(&"finalized".into()).unwrap(), CommandOutcome::Success);
+        let error = outcome(&"reverting".into()).unwrap_err();
+        assert!(error.to_string().contains("reverting"), "{error}");
+    }
 }

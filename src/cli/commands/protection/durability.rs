@@ -223,3 +223,38 @@ pub(crate) fn describe(region: &str, report: &RedundancyReport) -> String {
     }
     text::escape_lines(&lines.join("\n  ")).into_owned()
 }
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use serde_json::json;
+
+    use super::*;
+    use crate::client::options::RequestOptions;
+    use crate::fake_node;
+
+    async fn wait_with_states(overall: &str, chunks: &str) -> Result<RedundancyReport, CliError> {
+        let region = json!({
+            "region": "us",
+            "objects": [],
+            "durability": {
+                "state": overall, "failure_tolerance": 1, "age_ms": 0, "problems": [],
+                "data": [{"kind": "chunks", "state": chunks, "total": 1, "rebuilding": 0, "remote": 0}],
+            },
+        });
+        let survey = get(move || async move { Json(region) });
+        let url = fake_node::start(Router::new().route("/v1/cluster/durability", survey)).await;
+        let client = Client::new(url, &RequestOptions::for_test()).unwrap();
+        wait_until_rebuilt(&client).await
+    }
+
+    #[tokio::test]
+    async fn drain_fails_on_the_state_of_a_newer_node() {
+        wait_with_states("complete", "complete").await.unwrap();
+        for (overall, chunks) in [("eroded", "complete"), ("complete", "eroded")] {
+            let error = wait_with_states(overall, chunks).await.unwrap_err();
+            assert!(error.to_string().contains("does not recognize"), "{error}");
+        }
+    }
+}

@@ -97,7 +97,9 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Comman
 }
 
 /// Runs `logout`. Keeps the login if the revocation fails, so that the command can be repeated.
+/// If the cluster does not support revocation yet, removes the login and reports a negative outcome.
 pub(crate) async fn log_out(context: &mut Context) -> Result<CommandOutcome, CliError> {
+    let mut outcome = CommandOutcome::Success;
     for node in context.connection.nodes() {
         let Some(key) = credentials::saved_key(&node)? else {
             note(&format!("no login is saved for {node}"));
@@ -107,10 +109,11 @@ pub(crate) async fn log_out(context: &mut Context) -> Result<CommandOutcome, Cli
         let client = Client::new(node, &context.connection.options)?;
         if let Some(warning) = end_session(&client, &key).await? {
             note(warning);
+            outcome = CommandOutcome::Negative;
         }
         credentials::remove_login(&key).map_err(|source| CliError::io("remove the saved login", source))?;
     }
-    Ok(CommandOutcome::Success)
+    Ok(outcome)
 }
 
 /// Revokes the session of a login. Returns a warning if the session remains valid.

@@ -34,7 +34,7 @@ Each node has one row per peer region, with the link state, round-trip time, lag
 
 For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. If an unreachable or lagging region blocks purging, further lines name it and the tombstones that are waiting.
 
-The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, if a redundancy state is not recognized, or if no node responds.")]
+The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, if a redundancy query fails or returns an unrecognized state, or if no node responds.")]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -72,6 +72,10 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Comma
     };
     if reports.iter().flat_map(|report| &report.result).any(reports_loss) {
         note("a node reports lost data: run `atoll verify` in its region");
+        return Ok(CommandOutcome::Negative);
+    }
+    if redundancy.has_failed_query() {
+        note("the redundancy of a region could not be queried: try again, or use one of its nodes");
         return Ok(CommandOutcome::Negative);
     }
     let has_response = reports.iter().any(|report| report.result.is_ok());

@@ -56,6 +56,11 @@ impl RedundancyByRegion {
         self.0.get(region).is_some_and(Result::is_ok)
     }
 
+    /// Returns whether a region responded to the status query but not to the redundancy query.
+    pub(super) fn has_failed_query(&self) -> bool {
+        self.0.values().any(Result::is_err)
+    }
+
     /// Returns whether data is lost, or object data is on no reachable node.
     pub(super) fn has_unreadable_data(&self) -> bool {
         self.0
@@ -154,6 +159,15 @@ mod tests {
             },
         }));
         RedundancyByRegion(BTreeMap::from([("us".to_owned(), Ok(region.unwrap()))]))
+    }
+
+    #[test]
+    fn failed_query_is_not_hidden_by_a_healthy_region() {
+        let mut regions = redundancy("complete", "complete");
+        assert!(!regions.has_failed_query());
+        let error = ClientError::Setup("setup failed".to_owned());
+        regions.0.insert("eu".to_owned(), Err(error));
+        assert!(regions.has_failed_query());
     }
 
     #[test]

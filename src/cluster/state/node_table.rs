@@ -141,6 +141,7 @@ pub struct NodeTable {
     /// Cached number of live nodes, returned by [`Self::alive`].
     alive: AtomicU64,
     handshakes: ChangeNotifier,
+    acknowledgements: ChangeNotifier,
 }
 
 impl NodeTable {
@@ -152,6 +153,7 @@ impl NodeTable {
             .collect();
         Self {
             handshakes: ChangeNotifier::default(),
+            acknowledgements: ChangeNotifier::default(),
             alive: AtomicU64::new(nodes.len() as u64 + 1),
             nodes,
         }
@@ -219,6 +221,11 @@ impl NodeTable {
     /// handshake.
     pub fn incarnation(&self, node: &NodeId) -> Option<Incarnation> {
         self.lock(node)?.incarnation
+    }
+
+    /// Subscribes to new results of [`Self::acknowledged_by`].
+    pub fn subscribe_acknowledgements(&self) -> Subscription {
+        self.acknowledgements.subscribe()
     }
 
     /// Subscribes to handshakes, which can change [`Self::incarnation`].
@@ -338,6 +345,7 @@ impl NodeTable {
                     heartbeat,
                     acknowledgement: acknowledgement.clone(),
                 }));
+                self.acknowledgements.notify();
             }
         }
         Ok(())

@@ -29,8 +29,9 @@ use crate::erasure_coding::PackReader;
 
 /// Maximum wait for another region's writes. A healthy link needs a few heartbeats.
 const REMOTE_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a waiting request checks whether the disk is stalled.
-const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a request must observe a disk stall. One observation is not sufficient, because
+/// the whole process may have been paused.
+const STALL_CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 
 /// The zstd level for chunks that are sent to other regions. One core compresses several Gbit/s.
 const LINK_COMPRESSION_LEVEL: i32 = 1;
@@ -70,21 +71,25 @@ impl LocalChunks {
         &self,
         mut operation: impl Future<Output = T> + Unpin,
     ) -> Result<T, RequestError> {
-        let mut was_stalled = self.chunks.stored().is_stalled();
-        loop {
-            if let Ok(output) = tokio::time::timeout(STALL_POLL_INTERVAL, &mut operation).await {
+        let stored = self.chunks.stored();
+        while let Some(until_stall) = stored.time_until_stall() {
+            let was_stalled = until_stall.is_zero();
+            let delay = if was_stalled {
+                STALL_CONFIRMATION_TIME
+            } else {
+                until_stall
+            };
+            if let Ok(output) = tokio::time::timeout(delay, &mut operation).await {
                 return Ok(output);
             }
-            // One observation is not sufficient, because the whole process may have been paused.
-            let is_stalled = self.chunks.stored().is_stalled();
-            if is_stalled && was_stalled {
+            if was_stalled && stored.is_stalled() {
                 let node = self.identity.node;
                 return Err(RequestError::unavailable(format!(
                     "an object disk of {node} is not responding: use another node or region"
                 )));
             }
-            was_stalled = is_stalled;
         }
+        Ok(operation.await)
     }
 
     /// Returns, for each chunk, whether this node has it. Also protects the chunks from removal by

@@ -16,7 +16,7 @@ use atoll_core::model::consensus::{
 use atoll_core::model::ids::{NodeId, PartitionCount, PartitionId, RegionId, Zone};
 use atoll_core::model::time::{Hlc, Tick};
 use atoll_runtime::env::{Clock as _, ClusterClock};
-use atoll_runtime::wait::ChangeNotifier;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -35,7 +35,7 @@ pub(super) struct Consensus {
     pub(super) started: Tick,
     /// Notified when the target layout changes.
     pub(super) split_needed: Notify,
-    /// Notified when the region's members or this node's removal status change.
+    /// Notified when the region's members, a group's voters or this node's removal status change.
     pub(super) members_changed: ChangeNotifier,
     clock: Arc<ClusterClock>,
     state: Mutex<State>,
@@ -142,6 +142,17 @@ impl Consensus {
             .filter(|member| **member != self.local_id && !suspected.contains(member))
             .map(|member| member.node)
             .collect()
+    }
+
+    /// Subscribes to the changes that can make a node or a quorum unreachable.
+    pub(super) fn subscribe_to_failures(&self) -> Subscription {
+        let changes = self.members_changed.subscribe();
+        let now = self.now();
+        let next_suspicion = self.lock().liveness.next_suspicion(now);
+        match next_suspicion {
+            Some(time) => changes.or_after(time.duration_since(now)),
+            None => changes,
+        }
     }
 
     /// Returns the unreachable nodes if the partition's group has no reachable quorum.

@@ -37,6 +37,9 @@ impl Leaders {
         let Some(group_state) = state.group_mut(group) else {
             return;
         };
+        if group_state.members != status.members {
+            self.consensus.members_changed.notify();
+        }
         let has_changed = group_state.on_status_change(now, status, floor);
         let epoch = group_state.led_epoch();
         if group == REGION_GROUP {

@@ -8,6 +8,7 @@ use atoll_core::inject_bug;
 use atoll_core::model::consensus::{GroupId, Term};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::time::{Hlc, Tick};
+use atoll_runtime::wait::Subscription;
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::group_partitions::GroupPartitions;
@@ -34,6 +35,11 @@ impl Leases {
             }
         );
         self.has_lease(group_state, now)
+    }
+
+    /// Subscribes to the grants of other nodes, which can restore an expired lease.
+    pub(super) fn subscribe_to_grants(&self) -> Subscription {
+        self.nodes.subscribe_acknowledgements()
     }
 
     /// Like [`Self::holds_lease`], but returns `false` if the group has been split.

@@ -41,7 +41,7 @@ use crate::multiraft::peers::GroupEndpoints;
 use crate::multiraft::progress::ProgressProbe;
 use crate::multiraft::read_index::ReadIndex;
 use crate::multiraft::rebuilding::Rebuilder;
-use crate::multiraft::reconcile::Reconciler;
+use crate::multiraft::reconcile::MembershipReconciler;
 use crate::multiraft::recovery::RecoverySurveyor;
 use crate::multiraft::router::Router;
 use crate::multiraft::runner::GroupRunners;
@@ -217,7 +217,7 @@ impl RaftParts {
             partitions: Arc::clone(&partitions),
             leases: Arc::clone(&leases),
         });
-        let reconciler = Arc::new(Reconciler {
+        let reconciler = Arc::new(MembershipReconciler {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             directory: Arc::clone(&directory),

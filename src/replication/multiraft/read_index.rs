@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use atoll_cluster::state::{GroupTable, PartitionTable, PartitionView};
 use atoll_core::format::group::{GroupRequest, GroupResponse};
-use atoll_core::model::consensus::{GroupId, HEARTBEAT_INTERVAL_MS, RaftIndex};
+use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::{RequestError, limits};
-use atoll_runtime::wait::RetryPolicy;
+use atoll_runtime::wait::{ChangeWaiter, RetryPolicy};
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::commit_index::CommitIndexQueue;
@@ -112,10 +112,13 @@ impl ReadIndex {
     ) -> Result<RaftIndex, GroupRpcError> {
         let leader = self.groups.view(partition).leader;
         let mut round = std::pin::pin!(group.read_index());
-        let interval = Duration::from_millis(HEARTBEAT_INTERVAL_MS);
+        let subscribe = || self.router.subscribe().or(self.leases.subscribe_to_grants());
+        let mut waiter = ChangeWaiter::default();
         loop {
-            if let Ok(confirmed) = tokio::time::timeout(interval, round.as_mut()).await {
-                return confirmed;
+            tokio::select! {
+                biased;
+                confirmed = round.as_mut() => return confirmed,
+                () = waiter.wait(subscribe) => {}
             }
             let has_quorum = self.router.has_reachable_quorum(partition);
             let view = self.groups.view(partition);

@@ -26,7 +26,7 @@ const CATCH_UP_PERMIT_MS: u64 = 30_000;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Changes the memberships of the groups that this node leads.
-pub(super) struct Reconciler {
+pub(super) struct MembershipReconciler {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) directory: Arc<GroupDirectory>,
@@ -34,7 +34,7 @@ pub(super) struct Reconciler {
     pub(super) database: Database,
 }
 
-impl Reconciler {
+impl MembershipReconciler {
     /// Returns the next membership steps for the groups that this node leads. Run them with
     /// [`Self::execute_step`].
     pub(super) fn next_membership_steps(&self) -> Vec<(Group, MembershipStep)> {
@@ -107,6 +107,7 @@ impl Reconciler {
         let mut state = self.consensus.lock();
         state.group_mut(group).is_some_and(|group| {
             group.set_intended_voters(Some(voters.clone()));
+            self.consensus.members_changed.notify();
             group.is_closed_timestamp_stored_by(voters)
         })
     }

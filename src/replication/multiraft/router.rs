@@ -7,22 +7,19 @@ use std::time::Duration;
 use atoll_cluster::rpc::{CallError, EncodedRpc, RpcError, broadcast};
 use atoll_cluster::state::GroupTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
-use atoll_core::model::consensus::cover::cover;
-use atoll_core::model::consensus::{HEARTBEAT_INTERVAL_MS, NodeRole};
+use atoll_core::model::consensus::{NodeRole, cover};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::time::Hlc;
 use atoll_core::model::{RequestError, limits};
+use atoll_runtime::wait::{ChangeWaiter, Subscription, wait_until};
 use bytes::Bytes;
-use tokio::time::sleep;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
 
 /// Time allowed for a deposed leader to report the outcome of an in-flight request.
 const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(300);
-/// Interval between checks for a lost quorum while a request waits for an election.
-const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Node and partition pairs that have already been tried without success.
 pub type FailedAttempts = BTreeSet<(NodeId, PartitionId)>;
@@ -51,6 +48,7 @@ impl Router {
     /// Returns the partition's leader, waiting for an election as long as a quorum is reachable.
     /// The caller must apply a timeout.
     pub async fn leader_of(&self, partition: PartitionId) -> Result<NodeId, RequestError> {
+        let mut waiter = ChangeWaiter::default();
         loop {
             // A removed node must not act on its view of the region.
             if let Some(reason) = self.groups.expelled() {
@@ -66,13 +64,16 @@ impl Router {
                     unreachable.join(" and ")
                 )));
             }
-            let known = self
-                .groups
-                .wait_until(partition, |view| view.leader.map(|(node, _)| node));
-            if let Ok(leader) = tokio::time::timeout(QUORUM_CHECK_INTERVAL, known).await {
+            if let Some(leader) = self.groups.leader(partition) {
                 return Ok(leader);
             }
+            waiter.wait(|| self.subscribe()).await;
         }
+    }
+
+    /// Subscribes to changes of the leaders, to the loss of quorums and to this node's removal.
+    pub(super) fn subscribe(&self) -> Subscription {
+        self.groups.subscribe().or(self.consensus.subscribe_to_failures())
     }
 
     pub(super) fn has_reachable_quorum(&self, partition: PartitionId) -> bool {
@@ -171,11 +172,7 @@ impl Router {
             let unreachable = self.consensus.lock().liveness.suspected(now);
             unreachable.iter().any(|member| member.node == node)
         };
-        let lost = async {
-            while !is_unreachable() {
-                sleep(Duration::from_millis(HEARTBEAT_INTERVAL_MS)).await;
-            }
-        };
+        let lost = wait_until(|| self.consensus.subscribe_to_failures(), is_unreachable);
         tokio::select! {
             biased;
             response = future => Some(response),

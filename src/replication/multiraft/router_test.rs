@@ -164,3 +164,14 @@ async fn restarting_leader_reports_request_as_not_executed() {
     };
     tokio::join!(responder, request);
 }
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_a_leader_ends_when_the_quorum_is_lost() {
+    let caller = CallingNode::start().await;
+    let mut waiting = std::pin::pin!(caller.router.leader_of(P));
+    let early = tokio::time::timeout(Duration::from_millis(1), waiting.as_mut()).await;
+    assert!(early.is_err());
+    caller.node.clock.set_ms(10_000);
+    let result = tokio::time::timeout(Duration::from_secs(1), waiting).await;
+    assert!(result.unwrap().is_err());
+}

@@ -12,7 +12,7 @@ use crate::multiraft::leaders::Leaders;
 use crate::multiraft::leases::Leases;
 use crate::multiraft::log_upkeep::LogUpkeep;
 use crate::multiraft::membership::NodeMembership;
-use crate::multiraft::reconcile::Reconciler;
+use crate::multiraft::reconcile::MembershipReconciler;
 use crate::multiraft::recovery::RecoverySurveyor;
 use crate::multiraft::transfers::LeadershipTransfers;
 use crate::raft::Group;
@@ -31,7 +31,7 @@ pub(super) struct Ticker {
     pub(super) transfers: Arc<LeadershipTransfers>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) membership: Arc<NodeMembership>,
-    pub(super) reconciler: Arc<Reconciler>,
+    pub(super) reconciler: Arc<MembershipReconciler>,
     pub(super) surveyor: Arc<RecoverySurveyor>,
     pub(super) elections: Arc<LeaderElections>,
     pub(super) heartbeats: Arc<Heartbeats>,

@@ -176,7 +176,12 @@ pub trait ChunkStore: Send + Sync + 'static {
 
     /// Returns whether a disk operation has been in flight for so long that clients time out.
     fn is_stalled(&self) -> bool {
-        false
+        self.time_until_stall() == Some(Duration::ZERO)
+    }
+
+    /// Returns the minimum time until [`Self::is_stalled`] holds, or `None` if it never will.
+    fn time_until_stall(&self) -> Option<Duration> {
+        None
     }
 }
 

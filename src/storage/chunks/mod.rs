@@ -435,8 +435,8 @@ impl ChunkStore for FileChunks {
         .await
     }
 
-    fn is_stalled(&self) -> bool {
-        self.operations.is_stalled(std::time::Instant::now())
+    fn time_until_stall(&self) -> Option<std::time::Duration> {
+        Some(self.operations.time_until_stall(std::time::Instant::now()))
     }
 
     async fn has(&self, ids: &[ChunkId]) -> Result<Vec<bool>, ChunkError> {

@@ -38,16 +38,16 @@ pub(super) struct Put {
 }
 
 /// An operation that must run on the writer thread.
-pub(super) type Task = Box<dyn FnOnce(&mut SegmentWriter) + Send>;
+pub(super) type WriterTask = Box<dyn FnOnce(&mut SegmentWriter) + Send>;
 
 /// Next unit of work for the writer thread.
 pub(super) enum WorkItem {
-    Task(Task),
+    Task(WriterTask),
     Puts(Vec<Put>),
 }
 
 struct QueueState {
-    tasks: VecDeque<Task>,
+    tasks: VecDeque<WriterTask>,
     puts: VecDeque<Put>,
     is_closed: bool,
     /// Target number of puts in the next batch. The batch is delayed until this many puts are
@@ -123,7 +123,7 @@ impl ChunkWriteQueue {
     }
 
     /// Queues a task ahead of all puts. A caller must wait for its task before queuing another.
-    pub(super) fn run(&self, task: Task) -> Result<(), StoreError> {
+    pub(super) fn run(&self, task: WriterTask) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         if state.is_closed {
             return Err(StoreError::Closed);

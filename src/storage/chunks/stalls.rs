@@ -13,30 +13,29 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct DiskOperations(Mutex<Vec<Instant>>);
 
 /// Marks an operation as in flight until it is dropped.
-pub(super) struct InFlight<'a> {
+pub(super) struct DiskOperationGuard<'a> {
     operations: &'a DiskOperations,
     started_at: Instant,
 }
 
 impl DiskOperations {
-    pub(super) fn start(&self) -> InFlight<'_> {
+    pub(super) fn start(&self) -> DiskOperationGuard<'_> {
         let started_at = Instant::now();
         self.0.lock().push(started_at);
-        InFlight {
+        DiskOperationGuard {
             operations: self,
             started_at,
         }
     }
 
-    pub(super) fn is_stalled(&self, now: Instant) -> bool {
-        self.0
-            .lock()
-            .iter()
-            .any(|started_at| *started_at + STALL_TIMEOUT <= now)
+    /// Returns the minimum time until an operation is stalled. Zero indicates a current stall.
+    pub(super) fn time_until_stall(&self, now: Instant) -> Duration {
+        let oldest = self.0.lock().iter().copied().min().unwrap_or(now);
+        (oldest + STALL_TIMEOUT).saturating_duration_since(now)
     }
 }
 
-impl Drop for InFlight<'_> {
+impl Drop for DiskOperationGuard<'_> {
     fn drop(&mut self) {
         let mut started = self.operations.0.lock();
         if let Some(index) = started.iter().position(|at| *at == self.started_at) {
@@ -55,9 +54,9 @@ mod tests {
         let hung = operations.start();
         let later = hung.started_at + STALL_TIMEOUT;
         drop(operations.start());
-        assert!(!operations.is_stalled(hung.started_at));
-        assert!(operations.is_stalled(later));
+        assert_eq!(operations.time_until_stall(hung.started_at), STALL_TIMEOUT);
+        assert_eq!(operations.time_until_stall(later), Duration::ZERO);
         drop(hung);
-        assert!(!operations.is_stalled(later));
+        assert_eq!(operations.time_until_stall(later), STALL_TIMEOUT);
     }
 }

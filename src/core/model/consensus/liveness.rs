@@ -90,6 +90,30 @@ impl Peer {
         now.millis_since(self.last_heartbeat_at) >= VOTER_LEASE_MS
             && self.suspicion.phi(now).is_some_and(|phi| phi >= PHI_SUSPECT)
     }
+
+    /// Returns the time for which the peer is certain not to turn from reachable to unreachable.
+    fn millis_until_suspicion(&self, now: Tick) -> u64 {
+        let elapsed_ms = now.millis_since(self.last_heartbeat_at);
+        if elapsed_ms < VOTER_LEASE_MS {
+            return VOTER_LEASE_MS - elapsed_ms;
+        }
+        // A heartbeat can arrive at any moment and restart the minimum timeout.
+        let mut high_ms = VOTER_LEASE_MS;
+        if self.is_unreachable(now) {
+            return high_ms;
+        }
+        // Phi grows with time, so a binary search finds the threshold.
+        let mut low_ms = 1;
+        while low_ms < high_ms {
+            let middle_ms = u64::midpoint(low_ms, high_ms);
+            if self.is_unreachable(now.plus_millis(middle_ms)) {
+                high_ms = middle_ms;
+            } else {
+                low_ms = middle_ms + 1;
+            }
+        }
+        high_ms
+    }
 }
 
 impl Liveness {
@@ -167,6 +191,14 @@ impl Liveness {
     pub fn suspected(&self, now: Tick) -> BTreeSet<MemberId> {
         let unreachable = self.peers.iter().filter(|(_, peer)| peer.is_unreachable(now));
         unreachable.map(|(member, _)| *member).collect()
+    }
+
+    /// Returns the earliest time after `now` at which a peer can be added to [`Self::suspected`],
+    /// regardless of future heartbeats. Returns `None` if there are no peers.
+    #[must_use]
+    pub fn next_suspicion(&self, now: Tick) -> Option<Tick> {
+        let delays_ms = self.peers.values().map(|peer| peer.millis_until_suspicion(now));
+        delays_ms.min().map(|delay_ms| now.plus_millis(delay_ms))
     }
 
     /// Returns whether this node and `member` receive each other's heartbeats. Heartbeats over a

@@ -321,3 +321,23 @@ proptest! {
         prop_assert_eq!(world.violation, None);
     }
 }
+
+#[test]
+fn next_suspicion_leads_to_the_exact_time_of_the_suspicion() {
+    let [first, second, _] = members();
+    for gap_ms in [100, 900] {
+        let mut liveness = Liveness::new(second, [first], at(0));
+        let mut now = at(0);
+        for _ in 0..50 {
+            now = now.plus_millis(gap_ms);
+            liveness.on_heartbeat(now, first, BTreeSet::new(), all_but(&[]));
+        }
+        let mut wakeups = 0;
+        while liveness.suspected(now).is_empty() {
+            now = liveness.next_suspicion(now).unwrap();
+            wakeups += 1;
+            assert!(wakeups <= 2, "{gap_ms}");
+        }
+        assert!(liveness.suspected(now.minus_millis(1)).is_empty(), "{gap_ms}");
+    }
+}

@@ -26,7 +26,7 @@ mod candidacy;
 mod closed_timestamp;
 #[cfg(test)]
 mod cluster_test;
-pub mod cover;
+mod cover;
 pub(crate) mod factor;
 mod homes;
 mod layout;
@@ -49,6 +49,7 @@ pub use bootstrap::{
 pub use bootstrap::{BootstrapWaitReason, Reply, Step};
 pub use candidacy::Candidacy;
 pub use closed_timestamp::{ClosedTimestamp, ClosedTimestampFloor};
+pub use cover::cover;
 pub use factor::{FactorError, ReplicationFactor};
 pub use homes::{HomeMark, HomeWrite, HomeWrites};
 pub use layout::{GroupId, Layout, REGION_GROUP, SplitLevel};

@@ -15,7 +15,7 @@ use crate::campaigns::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Of
 use crate::campaigns::splits::faults::LeaderFault::{Crash, Isolate};
 use crate::campaigns::{hubs, locks, packs, procedures, tickets};
 use crate::runner::campaign::{fault_params, on_all_cores, replay_seed, run_and_trace_failure, show_failure};
-use crate::runner::params::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, RunParams};
+use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, RunParams};
 use crate::workload::Workload;
 use crate::world::traps::Effect::{CrashAfter, CrashBefore, DiskFull, Fail};
 use crate::world::traps::WritePoint::{Install, SplitCommit, SplitCopy};
@@ -30,7 +30,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 50] = [
+const SCENARIOS: [Scenario; 51] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -112,6 +112,12 @@ const SCENARIOS: [Scenario; 50] = [
         description: "seed 29, three nodes: a node that was removed while offline has no record of the \
              current members",
         params: || with_three_replicas(29),
+        must_reach: &["removed node served no requests"],
+    },
+    Scenario {
+        name: "removal-with-one-replica",
+        description: "nodes leave a region with one replica per partition, and detect their removal",
+        params: churn_with_one_replica,
         must_reach: &["removed node served no requests"],
     },
     Scenario {
@@ -453,6 +459,25 @@ fn with_wiped_disks(seed: u64) -> RunParams {
     if let Some(churn) = &mut params.churn {
         churn.only = Some(ChurnKind::WipeDisk);
     }
+    params
+}
+
+/// Returns a run with frequent membership changes in a region whose only Raft group has one voter.
+fn churn_with_one_replica() -> RunParams {
+    let mut params = RunParams {
+        regions: 1,
+        replicas: 1,
+        partitions: 1,
+        churn: Some(Churn {
+            rate: 20,
+            growing_regions: 0,
+            grows_to: None,
+            only: None,
+        }),
+        duration: Duration::from_secs(25),
+        ..RunParams::draw_with_nodes(13, 3)
+    };
+    params.workload.clients = 2;
     params
 }
 

@@ -25,7 +25,7 @@ use super::trust::Trust;
 const NEW_PORT_DELAY: Duration = Duration::from_secs(2);
 
 /// State shared by all dials from an endpoint.
-pub(super) struct Dialer {
+pub(super) struct QuicDialer {
     pub(super) endpoint: Endpoint,
     /// Endpoints on ephemeral ports, with one outgoing connection each.
     pub(super) ephemeral: Mutex<Vec<Endpoint>>,
@@ -41,7 +41,7 @@ pub(super) struct Dialer {
     pub(super) caps: Arc<Caps>,
 }
 
-impl Dialer {
+impl QuicDialer {
     /// Connects to the target; its addresses are tried in order.
     pub(super) async fn dial(&self, target: &DialTarget) -> Result<Arc<QuicConnection>, LinkError> {
         let deadline = Instant::now() + self.timeout;

@@ -22,7 +22,7 @@ use super::cap::Caps;
 #[cfg(test)]
 use super::certificates::NodeCertificates;
 use super::connection::QuicConnection;
-use super::dial::Dialer;
+use super::dial::QuicDialer;
 use super::permits::HandshakePermits;
 use super::rejections::HandshakeRejections;
 use super::socket::enlarge_buffers;
@@ -36,7 +36,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Implements [`Network`] over QUIC. Dropping it closes all connections but, unlike `shutdown`,
 /// does not wait for peers to be notified.
 pub struct QuicNetwork {
-    dialer: Dialer,
+    dialer: QuicDialer,
     local_address: SocketAddr,
     accepted: Mutex<mpsc::Receiver<Arc<QuicConnection>>>,
     #[cfg(any(test, feature = "testing"))]
@@ -93,7 +93,7 @@ impl QuicNetwork {
         );
         Arc::clone(&trust).watch_files(endpoint.clone(), &supervisor);
         Ok(Self {
-            dialer: Dialer {
+            dialer: QuicDialer {
                 endpoint,
                 ephemeral: parking_lot::Mutex::default(),
                 trust,

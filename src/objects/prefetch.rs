@@ -19,12 +19,12 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::replicas::ChunkReplicas;
 
 /// A byte range within a chunk.
-pub(super) type Piece = (ChunkRef, Range<u64>);
+pub(super) type ChunkSlice = (ChunkRef, Range<u64>);
 
 /// A task that returns a chunk with the permit for its memory, or `None` if the fetch failed.
 pub(super) type Prefetch = AbortOnDropHandle<Option<(Bytes, Permit)>>;
 
-type PrefetchedPiece = (Result<Piece, RequestError>, Option<Prefetch>);
+type PrefetchedPiece = (Result<ChunkSlice, RequestError>, Option<Prefetch>);
 
 /// Fetches a window of chunks ahead of a download. Uses only spare permits, so it never holds a permit
 /// that a download is waiting for.
@@ -32,7 +32,7 @@ pub(super) struct Prefetcher {
     replicas: Arc<ChunkReplicas>,
     partition: PartitionId,
     admission: Admission,
-    pieces: Fuse<BoxStream<'static, Result<Piece, RequestError>>>,
+    pieces: Fuse<BoxStream<'static, Result<ChunkSlice, RequestError>>>,
     window: Arc<Mutex<TransferWindow>>,
     started: VecDeque<PrefetchedPiece>,
 }
@@ -40,7 +40,7 @@ pub(super) struct Prefetcher {
 impl Prefetcher {
     /// Pairs each piece with the fetch of its chunk, if a permit was available.
     pub(super) fn wrap(
-        pieces: BoxStream<'static, Result<Piece, RequestError>>,
+        pieces: BoxStream<'static, Result<ChunkSlice, RequestError>>,
         replicas: &Arc<ChunkReplicas>,
         partition: PartitionId,
         admission: &Admission,

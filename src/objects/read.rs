@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::frames::Opener;
-use crate::prefetch::{Piece, Prefetch, Prefetcher};
+use crate::prefetch::{ChunkSlice, Prefetch, Prefetcher};
 use crate::replicas::ChunkReplicas;
 
 /// Maximum time that a download waits for a permit to read its first chunk. S3 clients time out
@@ -74,7 +74,7 @@ fn split_range<T>(items: impl IntoIterator<Item = (T, u64)>, range: &Range<u64>)
     found
 }
 
-fn pieces(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<Piece> {
+fn pieces(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<ChunkSlice> {
     split_range(chunks.iter().map(|chunk| (*chunk, u64::from(chunk.len))), range)
 }
 
@@ -103,7 +103,7 @@ impl AsRef<[u8]> for BytesWithPermit {
 fn chunk_list_bytes(manifests: &[ManifestRef], range: &Range<u64>) -> usize {
     let chunks = range.end.saturating_sub(range.start) / limits::CHUNK_BYTES_MAX as u64;
     let chunks = chunks.min(limits::MANIFEST_CHUNKS_MAX as u64) as usize;
-    (manifests.len() + chunks) * 2 * size_of::<Piece>()
+    (manifests.len() + chunks) * 2 * size_of::<ChunkSlice>()
 }
 
 /// Acquires the admission permits for one chunk of a download.
@@ -231,7 +231,7 @@ fn manifest_pieces(
     manifests: &[ManifestRef],
     range: &Range<u64>,
     concurrency: usize,
-) -> BoxStream<'static, Result<Piece, RequestError>> {
+) -> BoxStream<'static, Result<ChunkSlice, RequestError>> {
     let manifests = split_range(
         manifests.iter().map(|manifest| (manifest.id, manifest.len)),
         range,
@@ -298,7 +298,7 @@ async fn read_chunk(
 async fn read_piece(
     replicas: &ChunkReplicas,
     partition: PartitionId,
-    (chunk, range): Piece,
+    (chunk, range): ChunkSlice,
     prefetch: Option<Prefetch>,
     permits: &mut ChunkPermits,
 ) -> Result<Bytes, RequestError> {

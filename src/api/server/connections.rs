@@ -16,7 +16,7 @@ use atoll_core::model::security::{IpNetwork, network_of};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-use crate::server::progress::Progress;
+use crate::server::progress::ConnectionProgress;
 use crate::server::proxy;
 
 /// Each anonymous connection counts as this many authenticated connections when the server chooses
@@ -89,7 +89,7 @@ struct Counts {
 
 #[derive(Debug)]
 struct Entry {
-    progress: Arc<Progress>,
+    progress: Arc<ConnectionProgress>,
     task: Option<AbortHandle>,
     /// The client's network, for the per-address limit. `None` if the peer is a trusted proxy and
     /// the client's address is not known.
@@ -295,7 +295,7 @@ impl Connections {
         let mut table = self.0.lock();
         let trusted = &table.limits.trusted_proxies;
         let trusted_proxies = proxy::is_trusted(trusted, peer).then(|| Arc::clone(trusted));
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(ConnectionProgress::default());
         if table.is_draining {
             progress.close_after_response();
         }
@@ -369,7 +369,7 @@ pub(super) enum ClientSpan {
 pub(crate) struct HttpConnection {
     port: Arc<Connections>,
     number: u64,
-    pub(super) progress: Arc<Progress>,
+    pub(super) progress: Arc<ConnectionProgress>,
     /// The list of trusted proxies. `None` unless this connection comes from one of them.
     pub(super) trusted_proxies: Option<Arc<[IpNetwork]>>,
     /// The connection's owner. This field and the two flags after it cache state from the

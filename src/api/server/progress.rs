@@ -40,7 +40,7 @@ impl Stage {
 /// Tracks one connection's progress through the request cycle. All fields except `is_last` are
 /// written only by the connection's task.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct ConnectionProgress {
     /// The stage in the low bits and a transition counter in the rest, so every transition changes
     /// the value.
     changes: AtomicU32,
@@ -65,7 +65,7 @@ pub(super) struct Progress {
     uncounted_bytes: AtomicUsize,
 }
 
-impl Progress {
+impl ConnectionProgress {
     pub(super) fn set_open_ended(&self, is_open_ended: bool) {
         self.is_open_ended.store(is_open_ended, Ordering::Relaxed);
     }
@@ -185,7 +185,7 @@ impl Progress {
 #[derive(Debug)]
 pub(super) struct TrackedBody {
     body: Body,
-    progress: Arc<Progress>,
+    progress: Arc<ConnectionProgress>,
 }
 
 impl Drop for TrackedBody {
@@ -233,7 +233,12 @@ impl ConnectionTimeout {
 
     /// Returns whether the connection has stalled for too long. Request handlers have separate
     /// timeouts.
-    pub(super) fn is_expired(&mut self, progress: &Progress, now: Instant, idle_max: Duration) -> bool {
+    pub(super) fn is_expired(
+        &mut self,
+        progress: &ConnectionProgress,
+        now: Instant,
+        idle_max: Duration,
+    ) -> bool {
         let changes = progress.changes.load(Ordering::Relaxed);
         let written_bytes = progress.written_bytes.load(Ordering::Relaxed);
         let reset = Self {
@@ -277,7 +282,11 @@ mod tests {
 
     /// Returns whether the connection times out within `seconds`. Runs `each_second` and checks the
     /// timeout once per second.
-    fn expires_within(progress: &Progress, seconds: u64, each_second: impl Fn(&Progress)) -> bool {
+    fn expires_within(
+        progress: &ConnectionProgress,
+        seconds: u64,
+        each_second: impl Fn(&ConnectionProgress),
+    ) -> bool {
         let started = Instant::now();
         let mut timeout = ConnectionTimeout::new(started);
         let mut checks = (0..=seconds).map(|second| {
@@ -289,22 +298,22 @@ mod tests {
 
     #[test]
     fn idle_timeout_is_longer_than_head_timeout() {
-        let nothing = |_: &Progress| {};
-        assert!(!expires_within(&Progress::default(), 74, nothing));
-        assert!(expires_within(&Progress::default(), 75, nothing));
-        let sends = |progress: &Progress| {
+        let nothing = |_: &ConnectionProgress| {};
+        assert!(!expires_within(&ConnectionProgress::default(), 74, nothing));
+        assert!(expires_within(&ConnectionProgress::default(), 75, nothing));
+        let sends = |progress: &ConnectionProgress| {
             progress.note_read();
         };
-        assert!(!expires_within(&Progress::default(), 9, sends));
-        assert!(expires_within(&Progress::default(), 10, sends));
+        assert!(!expires_within(&ConnectionProgress::default(), 9, sends));
+        assert!(expires_within(&ConnectionProgress::default(), 10, sends));
     }
 
     #[test]
     fn running_request_does_not_time_out() {
-        let progress = Progress::default();
+        let progress = ConnectionProgress::default();
         progress.note_read();
         progress.start_request();
-        let sends = |progress: &Progress| {
+        let sends = |progress: &ConnectionProgress| {
             progress.note_read();
         };
         assert!(!expires_within(&progress, 1000, sends));
@@ -313,7 +322,7 @@ mod tests {
 
     #[test]
     fn a_pipelined_request_does_not_suspend_the_write_timeout() {
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(ConnectionProgress::default());
         drop(Arc::clone(&progress).start_response(Body::empty()));
         progress.note_blocked();
         progress.start_request();
@@ -322,7 +331,7 @@ mod tests {
 
     #[test]
     fn slow_reader_times_out() {
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(ConnectionProgress::default());
         let body = Arc::clone(&progress).start_response(Body::empty());
         let per_second = usize::try_from(limits::CLIENT_BYTES_PER_SECOND_MIN).unwrap();
         assert!(!expires_within(&progress, 500, |progress| progress.note_written(per_second)));

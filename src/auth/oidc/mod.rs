@@ -21,7 +21,7 @@ use atoll_runtime::supervision::{Activity, Backoff, Failure, Schedule, Spec, Sup
 use futures_util::future::join_all;
 
 use crate::oidc::jwt::Jwt;
-use crate::oidc::provider::{Source, VerifiedToken};
+use crate::oidc::provider::{TokenSource, VerifiedToken};
 use crate::session::{Parent, Session, SessionOrigin};
 
 pub use provider::{CodeFlow, Provider, Refresh, SignedIn, code_challenge};
@@ -142,7 +142,7 @@ impl Providers {
             .iter()
             .find(|provider| jwt.claimed_issuer() == provider.config.issuer)
             .ok_or(OidcError::Invalid("is from an unknown issuer"))?;
-        let VerifiedToken { user, until, claims } = provider.verify(&jwt, Source::Client, now).await?;
+        let VerifiedToken { user, until, claims } = provider.verify(&jwt, TokenSource::Client, now).await?;
         let issued_ms = claims["iat"].as_f64().unwrap_or_default() * 1000.0;
         let issued_at = WallTime::from_millis((issued_ms as u64).min(until.as_millis()));
         let (signed_text, _) = token.rsplit_once('.').unwrap_or_default();

@@ -38,7 +38,7 @@ const WAITING_CLIENTS_MAX: usize = 256;
 
 /// The sender of a token or request.
 #[derive(Clone, Copy)]
-pub(super) enum Source {
+pub(super) enum TokenSource {
     /// A client that has not been authenticated.
     Client,
     /// The provider's token endpoint.
@@ -141,7 +141,7 @@ impl Provider {
     pub(super) async fn verify(
         &self,
         jwt: &Jwt<'_>,
-        source: Source,
+        source: TokenSource,
         now: WallTime,
     ) -> Result<VerifiedToken, OidcError> {
         let config = &*self.config;
@@ -159,8 +159,8 @@ impl Provider {
         }
         let signer = signer.ok_or(OidcError::Invalid("has an invalid signature"))?;
         let audiences = match source {
-            Source::Client => config.audiences.as_slice(),
-            Source::Provider => config.client_id.as_slice(),
+            TokenSource::Client => config.audiences.as_slice(),
+            TokenSource::Provider => config.client_id.as_slice(),
         };
         let claims = jwt.decode(&signer, &config.issuer, audiences)?;
         let text = |name: &str| claims[name].as_str().filter(|text| !text.is_empty());
@@ -191,13 +191,13 @@ impl Provider {
     }
 
     /// Fetches the metadata, or returns the cached copy if the fetch fails.
-    async fn latest_metadata(&self, source: Source) -> Result<Arc<Metadata>, OidcError> {
+    async fn latest_metadata(&self, source: TokenSource) -> Result<Arc<Metadata>, OidcError> {
         let _permit = match source {
-            Source::Client => {
+            TokenSource::Client => {
                 let permit = self.waiting_clients.try_acquire();
                 Some(permit.map_err(|_| OidcError::Busy(self.config.name))?)
             }
-            Source::Provider => None,
+            TokenSource::Provider => None,
         };
         // The worker reports failures. Logging here would let any client flood the log.
         let _ = self.discovery.refresh().await;
@@ -209,7 +209,7 @@ impl Provider {
     async fn metadata(&self) -> Result<Arc<Metadata>, OidcError> {
         match self.discovery.cached() {
             Some(cached) => Ok(cached),
-            None => self.latest_metadata(Source::Client).await,
+            None => self.latest_metadata(TokenSource::Client).await,
         }
     }
 
@@ -293,7 +293,7 @@ impl Provider {
     }
 
     async fn verify_id_token(&self, jwt: &Jwt<'_>, now: WallTime) -> Result<VerifiedToken, OidcError> {
-        let token = self.verify(jwt, Source::Provider, now).await?;
+        let token = self.verify(jwt, TokenSource::Provider, now).await?;
         let party = token.claims.get("azp");
         if party.is_some_and(|party| party != self.client_id()) {
             return Err(OidcError::Invalid("is for another client"));

@@ -28,7 +28,7 @@ use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use crate::partition::InitialSync;
 use crate::partition::metadata::{read_checkpoint, set_synced};
 use crate::partition::references::{decode_if_has_chunks, release, update_references};
-use crate::partition::rows::{Pages, ReadError, StoredRows, read_value};
+use crate::partition::rows::{RangePager, ReadError, StoredRows, read_value};
 use crate::partition::search_index::SearchIndex;
 use crate::partition::snapshot_stream::{family_of, range_of};
 use crate::partition::staged::{SnapshotError, remove_staged};
@@ -44,8 +44,8 @@ pub(super) struct Removal {
     partition: PartitionId,
     /// The key at which the deletion of the search indexes continues, unless it has finished.
     search_from: Option<Vec<u8>>,
-    rows: Pages,
-    conflict_log: Pages,
+    rows: RangePager,
+    conflict_log: RangePager,
     /// Size of the rows that the last step deletes.
     row_bytes: u64,
     is_done: bool,
@@ -58,8 +58,8 @@ impl Removal {
         Self {
             partition,
             search_from: Some(Vec::new()),
-            rows: Pages::new(RowKey::partition_range(partition)),
-            conflict_log: Pages::new(ConflictLogKey::full_range()),
+            rows: RangePager::new(RowKey::partition_range(partition)),
+            conflict_log: RangePager::new(ConflictLogKey::full_range()),
             row_bytes: 0,
             is_done: false,
             releases_chunks: false,

@@ -41,7 +41,7 @@ use crate::partition::metadata::{
     put_releases, put_state, read_digest, read_releases, read_state, read_usage, set_synced,
 };
 use crate::partition::outcomes::Outcomes;
-use crate::partition::rows::{Pages, ReadError, StoredRows, read_value};
+use crate::partition::rows::{RangePager, ReadError, StoredRows, read_value};
 use crate::partition::search_index::SearchIndex;
 use crate::partition::snapshot_stream::{PartitionSlot, SnapshotInconsistency, SnapshotValidator};
 use crate::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, remove_staged};
@@ -333,7 +333,7 @@ struct RowPairs<'a> {
     next_staged: Option<(Bytes, Bytes)>,
     /// Cursor over the local rows, which reads the live store instead of a snapshot. This is safe
     /// because the join only changes rows that the cursor has already passed.
-    pages: Pages,
+    pages: RangePager,
     page: VecDeque<(Bytes, Bytes)>,
 }
 
@@ -344,7 +344,7 @@ impl<'a> RowPairs<'a> {
             source: PartitionState::new(partition),
             staged: StagedRecords::new(store, partition, Staged::Rows),
             next_staged: None,
-            pages: Pages::new(RowKey::partition_range(partition)),
+            pages: RangePager::new(RowKey::partition_range(partition)),
             page: VecDeque::new(),
         };
         // The source's state precedes its rows in the stream, so this call also loads the state.

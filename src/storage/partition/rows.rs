@@ -59,9 +59,9 @@ type NextPage = Option<Vec<(Bytes, Bytes)>>;
 
 /// A cursor for reading a key range page by page. Holds the unread part of the range.
 #[derive(Debug)]
-pub(super) struct Pages(pub(super) Option<KeyRange>);
+pub(super) struct RangePager(pub(super) Option<KeyRange>);
 
-impl Pages {
+impl RangePager {
     pub(super) fn new(range: KeyRange) -> Self {
         Self(Some(range))
     }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use crate::database::continue_if;
 use crate::partition::log::commits_from;
 use crate::partition::metadata::view_state;
-use crate::partition::rows::{Pages, ReadError};
+use crate::partition::rows::{RangePager, ReadError};
 
 /// An in-progress scrub of one partition.
 pub struct PartitionScrubber {
@@ -32,7 +32,7 @@ pub struct PartitionScrubber {
     /// The stored digest, which was updated as rows were written.
     pub digest: DigestTree,
     computed: DigestTree,
-    pages: Pages,
+    pages: RangePager,
     /// Number of rows read so far.
     pub rows: u64,
 }
@@ -43,7 +43,7 @@ impl PartitionScrubber {
         let view = store.view()?;
         let vector = view_state(view.as_ref(), partition)?.vector;
         let mut digest = DigestTree::default();
-        let mut leaves = Pages::new(DigestKey::partition_range(partition));
+        let mut leaves = RangePager::new(DigestKey::partition_range(partition));
         while let Some(page) = leaves.next_from_view(view.as_ref(), Family::Meta)? {
             for (key, sum) in page {
                 digest.restore_leaf(DigestKey::decode(&key)?.leaf, decode_sum(&sum)?);
@@ -56,7 +56,7 @@ impl PartitionScrubber {
             hasher: RowHasher::default(),
             digest,
             computed: DigestTree::default(),
-            pages: Pages::new(RowKey::partition_range(partition)),
+            pages: RangePager::new(RowKey::partition_range(partition)),
             rows: 0,
         })
     }
@@ -84,7 +84,7 @@ impl PartitionScrubber {
 
     /// Returns the rows covered by the given digest leaves. Rescans the whole partition.
     pub fn rows_in(&self, leaves: &BTreeSet<LeafId>) -> Result<EncodedRows, ReadError> {
-        let mut pages = Pages::new(RowKey::partition_range(self.partition));
+        let mut pages = RangePager::new(RowKey::partition_range(self.partition));
         let mut rows = EncodedRows::new();
         while let Some(page) = pages.next_from_view(self.view.as_ref(), Family::Rows)? {
             let is_wanted = |row: &(Bytes, Bytes)| leaves.contains(&self.hasher.leaf(&row.0));

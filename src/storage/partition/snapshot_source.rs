@@ -31,7 +31,7 @@ use atoll_runtime::env::store::{Family, Store, StoreView};
 use bytes::{Bytes, BytesMut};
 
 use crate::partition::metadata::view_state;
-use crate::partition::rows::{Pages, ReadError};
+use crate::partition::rows::{RangePager, ReadError};
 use crate::partition::snapshot_stream::{family_of, range_of};
 
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +88,7 @@ struct Progress {
     /// The remaining sections, in order.
     sections: &'static [Section],
     /// The unread part of the current section.
-    pages: Pages,
+    pages: RangePager,
     /// The record that the previous row belongs to.
     record: Option<RecordId>,
     /// Hashes of the receiver's rows that were also found locally.
@@ -120,9 +120,9 @@ impl Progress {
 
 /// Returns a cursor over the keys of the first section in `sections`. The cursor is empty for the
 /// listing section, because listing entries are sent with the rows.
-fn first_section_pages(sections: &[Section], partition: PartitionId) -> Pages {
+fn first_section_pages(sections: &[Section], partition: PartitionId) -> RangePager {
     let first = sections.first();
-    Pages(first.and_then(|section| range_of(*section, partition)))
+    RangePager(first.and_then(|section| range_of(*section, partition)))
 }
 
 impl SnapshotSource {

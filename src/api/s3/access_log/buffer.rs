@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::s3::access_log::configuration::{AccessLogTarget, Source};
+use crate::s3::access_log::configuration::{AccessLogSource, AccessLogTarget};
 
 /// Maximum size of one tenant's undelivered records: about 40,000 typical records.
 const TENANT_BYTES_MAX: usize = 16 << 20;
@@ -45,7 +45,7 @@ pub(super) struct AccessLogStream {
 pub(super) struct AccessLogBatch {
     pub(super) stream: AccessLogStream,
     /// Lines by source bucket. The target's policy can accept some sources and reject others.
-    pub(super) lines: BTreeMap<Source, String>,
+    pub(super) lines: BTreeMap<AccessLogSource, String>,
     pub(super) records: u64,
     bytes: usize,
     pub(super) opened: Instant,
@@ -96,7 +96,7 @@ impl AccessLogBuffer {
     }
 
     /// Appends a line, or drops it if the tenant's buffer is full.
-    pub(super) fn push(&self, stream: &AccessLogStream, source: Source, line: &str) {
+    pub(super) fn push(&self, stream: &AccessLogStream, source: AccessLogSource, line: &str) {
         let State { tenants, bytes } = &mut *self.state.lock();
         let tenant = tenants.entry(source.bucket.tenant()).or_default();
         let limit = if *bytes < SHARED_BYTES_MAX {
@@ -217,7 +217,7 @@ mod tests {
             date: None,
         };
         let owner = String::new();
-        buffer.push(&stream, Source { bucket, owner }, line);
+        buffer.push(&stream, AccessLogSource { bucket, owner }, line);
     }
 
     #[tokio::test(start_paused = true)]

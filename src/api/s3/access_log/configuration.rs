@@ -53,7 +53,7 @@ pub(super) struct AccessLogTarget {
 
 /// A logged bucket, as the target's policy identifies it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Source {
+pub(super) struct AccessLogSource {
     pub(super) bucket: Namespace,
     pub(super) owner: String,
 }
@@ -72,7 +72,7 @@ impl AccessLogTarget {
     }
 
     /// Returns whether the bucket's policy accepts the logs of `source`.
-    pub(super) fn accepts(&self, api: &S3Api, source: &Source) -> bool {
+    pub(super) fn accepts(&self, api: &S3Api, source: &AccessLogSource) -> bool {
         api.namespaces.policy(&self.bucket).is_some_and(|policy| {
             policy.allows_log_delivery(
                 &source.bucket,
@@ -190,7 +190,7 @@ async fn target(call: &Call, source: &OpenBucket, name: &str, prefix: String) ->
         owner: settings.owner.clone(),
         prefix,
     };
-    let source = Source {
+    let source = AccessLogSource {
         bucket: source.name.clone(),
         owner: source.settings.owner.clone(),
     };

@@ -19,7 +19,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tokio::time::Instant;
 
 use crate::s3::access_log::buffer::AccessLogStream;
-use crate::s3::access_log::configuration::{AccessLogConfig, KeyFormat, Source};
+use crate::s3::access_log::configuration::{AccessLogConfig, AccessLogSource, KeyFormat};
 use crate::s3::buckets::locations::LOCATION_DEFAULT;
 use crate::s3::buckets::management::owner_of;
 use crate::s3::protocol::errors::S3Error;
@@ -100,7 +100,7 @@ impl<'a> LoggedBucket<'a> {
             partition: (format != KeyFormat::Simple).then(|| format!("{owner}/{region}/{name}/")),
             date: (format == KeyFormat::EventTime).then(|| time[..10].to_owned()),
         };
-        let source = Source {
+        let source = AccessLogSource {
             bucket: self.name,
             owner: owner.clone(),
         };

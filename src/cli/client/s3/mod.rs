@@ -28,7 +28,7 @@ use crate::client::credentials;
 use crate::client::options::{BearerKey, RequestOptions};
 use crate::endpoints::BaseUrl;
 use crate::limits;
-use xml::{Buckets, ErrorDocument, Versioning};
+use xml::{BucketsXml, ErrorDocument, VersioningXml};
 
 pub(crate) use logging::Logging;
 pub(crate) use xml::{BucketXml, ObjectsPage, Part, VersioningChange};
@@ -141,7 +141,7 @@ impl S3Client {
 
     pub(crate) async fn buckets(&self) -> Result<Vec<BucketXml>, ClientError> {
         let request = Request::get(RequestPath::for_object("", ""));
-        let listing: Buckets = self
+        let listing: BucketsXml = self
             .request_xml(request, &|| "list the buckets".to_owned())
             .await?;
         Ok(listing.buckets.bucket)
@@ -166,7 +166,10 @@ impl S3Client {
         let path = RequestPath::for_object(bucket, "").query("versioning", "");
         let request = Request::get(path);
         let operation = || format!("get the versioning state of {bucket}");
-        Ok(self.request_xml::<Versioning>(request, &operation).await?.status)
+        Ok(self
+            .request_xml::<VersioningXml>(request, &operation)
+            .await?
+            .status)
     }
 
     pub(crate) async fn set_versioning(

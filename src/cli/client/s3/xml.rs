@@ -63,7 +63,7 @@ fn decoded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Erro
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Buckets {
+pub(super) struct BucketsXml {
     #[serde(default)]
     pub(super) buckets: BucketList,
 }
@@ -88,7 +88,7 @@ pub(crate) struct BucketXml {
 /// The versioning state of a bucket: `Enabled`, `Suspended`, or `None` if never configured.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Versioning {
+pub(super) struct VersioningXml {
     pub(super) status: Option<String>,
 }
 
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn parses_bucket_and_part_lists() {
-        let buckets = |text| from_str::<Buckets>(text).unwrap().buckets.bucket;
+        let buckets = |text| from_str::<BucketsXml>(text).unwrap().buckets.bucket;
         let one = "<R><Owner><ID>a</ID></Owner><Buckets><Bucket><Name>a</Name></Bucket></Buckets></R>";
         assert_eq!(buckets(one)[0].name, "a");
         assert!(buckets("<R><Buckets/></R>").is_empty() && buckets("<R/>").is_empty());

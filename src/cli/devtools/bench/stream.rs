@@ -16,12 +16,12 @@ pub(super) struct BenchTarget {
 }
 
 pub(super) enum BenchStream {
-    Plain(Socket),
-    Tls(Box<StreamOwned<ClientConnection, Socket>>),
+    Plain(PolledSocket),
+    Tls(Box<StreamOwned<ClientConnection, PolledSocket>>),
 }
 
 /// A socket that tracks whether more data may be available.
-pub(super) struct Socket {
+pub(super) struct PolledSocket {
     stream: TcpStream,
     /// Whether the last read returned fewer bytes than requested.
     is_drained: bool,
@@ -31,7 +31,7 @@ impl BenchStream {
     pub(super) fn connect(target: &BenchTarget) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&target.address, limits::CONNECT_TIMEOUT)?;
         stream.set_nodelay(true)?;
-        let socket = Socket {
+        let socket = PolledSocket {
             stream,
             is_drained: false,
         };
@@ -49,7 +49,7 @@ impl BenchStream {
         Ok(Self::Tls(Box::new(stream)))
     }
 
-    fn transport(&self) -> &Socket {
+    fn transport(&self) -> &PolledSocket {
         match self {
             Self::Plain(socket) => socket,
             Self::Tls(stream) => &stream.sock,
@@ -68,7 +68,7 @@ impl BenchStream {
     }
 }
 
-impl Read for Socket {
+impl Read for PolledSocket {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let read = self.stream.read(bytes)?;
         self.is_drained = read < bytes.len();
@@ -76,7 +76,7 @@ impl Read for Socket {
     }
 }
 
-impl Write for Socket {
+impl Write for PolledSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.stream.write(bytes)
     }

@@ -26,7 +26,7 @@ const RECEIVE_ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Receives packets from one source region and relays them to one destination node.
 #[derive(Clone)]
-pub(super) struct Listener {
+pub(super) struct RelayListener {
     pub(super) socket: Arc<UdpSocket>,
     /// Address of the destination node. It is resolved again for each new sender, because DNS
     /// records may change.
@@ -44,7 +44,7 @@ struct Path {
     _response_task: AbortOnDropHandle<()>,
 }
 
-impl Listener {
+impl RelayListener {
     /// Receives and relays packets. Never returns.
     pub(super) async fn run(self) {
         let mut flows = Flows::new();

@@ -16,7 +16,7 @@ use super::DEFAULT_CONTROL;
 use super::control::{self, RelayedLink, SimulatedLinks};
 use super::document::{LinkDocument, PathDocument};
 use super::line::DelayLine;
-use super::listener::Listener;
+use super::listener::RelayListener;
 
 /// Relay options that are not part of the cluster configuration.
 #[derive(Debug, Args)]
@@ -92,7 +92,7 @@ impl WanRelay {
             for (node, port) in nodes.iter().zip(&mut ports) {
                 let address = SocketAddr::new(options.listen, port);
                 let (path, socket) = listen(address, direction, node).await?;
-                listeners.push(Listener {
+                listeners.push(RelayListener {
                     socket: Arc::new(socket),
                     target: node.quic.clone(),
                     forward: Arc::clone(forward),

@@ -14,7 +14,7 @@ use crate::limits;
 
 /// A checksum algorithm and its S3 header.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Kind {
+pub(super) struct ChecksumKind {
     header: &'static str,
     algorithm: CrcAlgorithm,
     size_bytes: usize,
@@ -22,20 +22,20 @@ pub(super) struct Kind {
 
 /// The checksum algorithm that this client uses for uploads. The checksum is sent in the
 /// [`CHECKSUM`](crate::client::s3::CHECKSUM) header.
-pub(super) const CRC64NVME: Kind = Kind {
+pub(super) const CRC64NVME: ChecksumKind = ChecksumKind {
     header: "x-amz-checksum-crc64nvme",
     algorithm: CrcAlgorithm::Crc64Nvme,
     size_bytes: 8,
 };
 
 /// Additional checksum algorithms, supported for verifying objects that other S3 clients uploaded.
-const OTHER_KINDS: [Kind; 2] = [
-    Kind {
+const OTHER_KINDS: [ChecksumKind; 2] = [
+    ChecksumKind {
         header: "x-amz-checksum-crc32c",
         algorithm: CrcAlgorithm::Crc32Iscsi,
         size_bytes: 4,
     },
-    Kind {
+    ChecksumKind {
         header: "x-amz-checksum-crc32",
         algorithm: CrcAlgorithm::Crc32IsoHdlc,
         size_bytes: 4,
@@ -45,13 +45,13 @@ const OTHER_KINDS: [Kind; 2] = [
 /// Checksum and length of a byte sequence.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Checksum {
-    kind: Kind,
+    kind: ChecksumKind,
     value: u64,
     bytes: u64,
 }
 
 impl Checksum {
-    pub(super) fn new(kind: Kind, bytes: &[u8]) -> Self {
+    pub(super) fn new(kind: ChecksumKind, bytes: &[u8]) -> Self {
         Self {
             kind,
             value: checksum(kind.algorithm, bytes),
@@ -59,7 +59,7 @@ impl Checksum {
         }
     }
 
-    pub(super) fn from_file(kind: Kind, path: &Path) -> io::Result<Self> {
+    pub(super) fn from_file(kind: ChecksumKind, path: &Path) -> io::Result<Self> {
         let mut file = File::open(path)?;
         let mut total = Self::new(kind, &[]);
         let mut part = Vec::new();
@@ -99,7 +99,7 @@ impl Checksum {
 
 /// Returns the algorithm and value of the full-object checksum in `headers`, or `None` if there is
 /// no supported one.
-pub(super) fn from_headers(headers: &HeaderMap) -> Option<(Kind, String)> {
+pub(super) fn from_headers(headers: &HeaderMap) -> Option<(ChecksumKind, String)> {
     // A multipart object may have a composite checksum, which covers the part checksums instead of
     // the data.
     let is_composite = |kind: &&str| kind.eq_ignore_ascii_case("COMPOSITE");

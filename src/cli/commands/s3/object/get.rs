@@ -13,7 +13,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use super::progress::TransferSize;
 use crate::client::s3::{ObjectHead, ObjectName, S3Client};
 use crate::client_command::Context;
-use crate::commands::s3::object::checksum::{self, CRC64NVME, Checksum, Kind};
+use crate::commands::s3::object::checksum::{self, CRC64NVME, Checksum, ChecksumKind};
 use crate::commands::s3::object::directory::path_for_key;
 use crate::commands::s3::object::transfer::{Transfer, TransferredObject};
 use crate::commands::s3::object::{
@@ -229,7 +229,7 @@ impl Transfer<'_> {
 
 const PART_BYTES: usize = limits::OBJECT_PART_BYTES as usize;
 
-fn checksum_kind(head: &ObjectHead) -> Kind {
+fn checksum_kind(head: &ObjectHead) -> ChecksumKind {
     checksum::from_headers(&head.headers).map_or(CRC64NVME, |(kind, _)| kind)
 }
 

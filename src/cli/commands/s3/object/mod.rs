@@ -29,7 +29,7 @@ use crate::connection::ConnectionArgs;
 use crate::endpoints::BaseUrl;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::{limits, text};
-use checksum::{Checksum, Kind};
+use checksum::{Checksum, ChecksumKind};
 use transfer::{Transfer, TransferredObject};
 
 /// S3 connection options.
@@ -371,7 +371,7 @@ fn describe(head: &ObjectHead) -> Map<String, Value> {
 }
 
 /// Computes a file's checksum on the blocking thread pool.
-async fn checksum_of_file(kind: Kind, path: &Path) -> Result<Checksum, CliError> {
+async fn checksum_of_file(kind: ChecksumKind, path: &Path) -> Result<Checksum, CliError> {
     let file = path.to_owned();
     let reading = tokio::task::spawn_blocking(move || Checksum::from_file(kind, &file));
     let read = reading.await.expect("reading a file does not panic");

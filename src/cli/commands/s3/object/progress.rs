@@ -19,7 +19,7 @@ pub(super) enum TransferSize {
 }
 
 /// Progress of an object transfer.
-pub(super) struct Progress {
+pub(super) struct TransferProgress {
     bar: ProgressBar,
     /// Number of bytes transferred by completed requests, or skipped because the destination
     /// already had them.
@@ -29,7 +29,7 @@ pub(super) struct Progress {
     in_flight: Mutex<Vec<Weak<AtomicU64>>>,
 }
 
-impl Progress {
+impl TransferProgress {
     /// Creates a progress bar if the size is known, and a spinner otherwise. Use
     /// [`Self::add_expected`] to increase the bar's total.
     pub(super) fn new(size: TransferSize) -> Self {
@@ -90,7 +90,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failed_requests_are_not_counted() {
-        let progress = Progress::new(TransferSize::Known);
+        let progress = TransferProgress::new(TransferSize::Known);
         progress.add_expected(100);
         progress.add(10);
         let active = progress.track_request();
@@ -102,6 +102,6 @@ mod tests {
             assert_eq!(progress.bar.position(), expected);
             drop(held);
         }
-        Progress::new(TransferSize::Unknown).finish();
+        TransferProgress::new(TransferSize::Unknown).finish();
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::client::ClientError;
 use crate::client::s3::{ObjectName, S3Client};
 use crate::client_command::Context;
-use crate::commands::s3::object::progress::{Progress, TransferSize};
+use crate::commands::s3::object::progress::{TransferProgress, TransferSize};
 use crate::error::{CliError, CommandOutcome, note};
 use crate::output::ignore_closed_output;
 use crate::retry::RequestRetries;
@@ -72,7 +72,7 @@ impl TransferTotals {
 /// State shared by all object transfers of a command.
 pub(super) struct Transfer<'a> {
     pub(super) s3: &'a S3Client,
-    pub(super) progress: Progress,
+    pub(super) progress: TransferProgress,
     /// Maximum number of concurrent requests.
     pub(super) requests: u16,
     permits: Semaphore,
@@ -85,7 +85,7 @@ impl<'a> Transfer<'a> {
     pub(super) fn new(s3: &'a S3Client, requests: u16, size: TransferSize) -> Self {
         Self {
             s3,
-            progress: Progress::new(size),
+            progress: TransferProgress::new(size),
             requests,
             permits: Semaphore::new(requests.into()),
             has_succeeded: AtomicBool::new(false),

@@ -29,7 +29,7 @@ use serde::de::DeserializeOwned;
 use crate::error::{ClientError, root_reason};
 
 pub use connector::{ClientTls, ConnectError, Connector, HttpClient, TrustError, http_client};
-use outgoing::Outgoing;
+use outgoing::UploadBody;
 pub use path::{DotSegment, RequestPath};
 pub use problem::Problem;
 
@@ -39,7 +39,7 @@ const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// A client for one node. Cheap to clone; clones share connections.
 #[derive(Debug, Clone)]
 pub struct NodeClient {
-    http: HttpClient<Outgoing>,
+    http: HttpClient<UploadBody>,
     tls: Option<ClientTls>,
     connect_timeout: Duration,
     pub(crate) endpoint: String,
@@ -247,12 +247,12 @@ impl NodeClient {
         Ok(buffer.freeze())
     }
 
-    fn http_request(&self, request: Request) -> Result<hyper::Request<Outgoing>, ClientError> {
+    fn http_request(&self, request: Request) -> Result<hyper::Request<UploadBody>, ClientError> {
         let url = format!("{}{}", self.endpoint, request.path);
         let parsed = url
             .parse::<Uri>()
             .map_err(|error| ClientError::Setup(format!("{url}: {error}")))?;
-        let mut http_request = hyper::Request::new(Outgoing {
+        let mut http_request = hyper::Request::new(UploadBody {
             remaining: request.body,
             transferred: request.transferred,
         });

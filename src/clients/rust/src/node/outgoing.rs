@@ -14,12 +14,12 @@ use hyper::body::{Body, Frame, SizeHint};
 const FRAME_BYTES: usize = 64 * 1024;
 
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(super) struct UploadBody {
     pub(super) remaining: Bytes,
     pub(super) transferred: Option<Arc<AtomicU64>>,
 }
 
-impl Body for Outgoing {
+impl Body for UploadBody {
     type Data = Bytes;
     type Error = Infallible;
 

@@ -217,7 +217,7 @@ fn region_peers(cluster: &ClusterConfig, local: &Identity) -> Result<Vec<DialTar
 }
 
 /// Reads the bootstrap state from the store.
-pub(super) fn stored_bootstrap(store: &dyn Store) -> Result<BootstrapState, StartError> {
+pub fn stored_bootstrap(store: &dyn Store) -> Result<BootstrapState, StartError> {
     let stored = store.get(Family::Meta, &meta::bootstrap())?;
     let stored = stored
         .map(|bytes| decode_bootstrap(&bytes))

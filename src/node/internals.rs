@@ -1,6 +1,6 @@
 //! Items that only tests and benchmarks use. Production code must not import them.
 
-pub use crate::bootstrap::{Joined, join_region, prepare_store};
+pub use crate::bootstrap::{Joined, join_region, prepare_store, stored_bootstrap};
 pub use crate::metrics::workers::render_workers;
 pub use crate::placements::{Engines, PlacementEngine};
 pub use crate::ports::NodePorts;

@@ -232,11 +232,15 @@ impl NodeMembership {
 
     /// Returns the region's members, or `None` if no node can confirm that its view is current.
     async fn confirmed_members(&self) -> Option<Members> {
-        let leader = self.groups.leader(SYSTEM_PARTITION);
-        if leader == Some(self.consensus.local_node()) {
-            let has_lease = self.groups.leads_group_by_lease(SYSTEM_PARTITION);
-            return has_lease.then(|| self.consensus.lock().plan.members().clone());
+        if self.groups.leads_group_by_lease(SYSTEM_PARTITION) {
+            return Some(self.consensus.lock().plan.members().clone());
         }
+        // A leader without a lease queries the other nodes too. If it was replaced and its former
+        // voters have left, no Raft message ever deposes it.
+        let leader = self
+            .groups
+            .leader(SYSTEM_PARTITION)
+            .filter(|node| *node != self.consensus.local_node());
         let others = self
             .consensus
             .configured

@@ -267,7 +267,7 @@ impl PartitionEngine {
         builder: EntryBuilder<'_>,
         now: WallTime,
     ) -> Result<BuiltEntry, EntryError> {
-        let usage = self.services.catalogs.quotas.usage.partition(self.partition);
+        let usage = self.services.quotas().usage.partition(self.partition);
         let built = builder.finish(&mut self.digest, &self.hasher, now, &usage)?;
         drop(usage);
         self.services.counters.conflicts.record(&built.resolved);
@@ -290,7 +290,7 @@ impl PartitionEngine {
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(self.state.clone(), &rows);
             builder.apply_entry(built.entry.clone())?;
-            let usage = self.services.catalogs.quotas.usage.partition(partition);
+            let usage = self.services.quotas().usage.partition(partition);
             let repeated = builder.finish(&mut digest, &self.hasher, built.entry.at, &usage)?;
             assert!(
                 repeated.writes == built.writes && repeated.state == built.state && digest == self.digest,

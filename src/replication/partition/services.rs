@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use atoll_cluster::health::HealthMonitor;
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::model::consensus::LocalMembership;
 use atoll_core::model::ids::RegionId;
@@ -44,6 +45,10 @@ pub struct EngineServices {
 impl EngineServices {
     pub(super) fn region(&self) -> RegionId {
         self.identity.region
+    }
+
+    pub(super) fn quotas(&self) -> &Quotas {
+        &self.catalogs.quotas
     }
 
     pub(super) fn store(&self) -> &dyn Store {

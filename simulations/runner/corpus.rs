@@ -136,6 +136,7 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
             params.workload.keys = 2;
             params.workload.majority_percent = 100;
         }
+        Mutation::StalePrecondition => batch_conditional_writes(&mut params),
         Mutation::TokenFromTable => read_and_roam(&mut params),
         // Rows are only merged by a resync, which requires truncated logs.
         Mutation::JoinRemoved | Mutation::JoinUnseen | Mutation::VectorBeforeRows => {
@@ -264,6 +265,20 @@ fn read_at_old_leaders(params: &mut RunParams) {
         think_time: Duration::from_millis(60),
         reads_percent: 93,
         deletes_percent: 0,
+        ..registers_only(&params.workload)
+    };
+}
+
+/// Queues conditional writes to one key behind a slow disk, so that they share an entry.
+fn batch_conditional_writes(params: &mut RunParams) {
+    params.regions = 1;
+    params.disk.sync = Duration::from_millis(50);
+    params.faults = Faults::default();
+    params.workload = Workload {
+        clients: 12,
+        keys: 1,
+        think_time: Duration::from_millis(50),
+        conditions: 4,
         ..registers_only(&params.workload)
     };
 }

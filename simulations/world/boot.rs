@@ -14,7 +14,11 @@ use atoll_cluster::state::Continuity;
 use atoll_coordinator::request::Executor;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::consensus::REGION_GROUP;
-use atoll_node::{CommitGate, NodeCore, NodeHooks, NodePorts, PlacementStorage, ReloadableServer};
+use atoll_core::model::time::WallTime;
+use atoll_node::internals::stored_bootstrap;
+use atoll_node::{
+    CommitGate, NodeCore, NodeHooks, NodePorts, PlacementStorage, ReloadableServer, StartError,
+};
 use atoll_replication::maintenance::watch::IgnoreLag;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::Committer;
@@ -246,9 +250,7 @@ impl Boot {
         };
         if self.machine.has_torn_tail {
             self.identity()?;
-            let disk = self.machine.disk.as_ref();
-            let now = self.clock().now();
-            bump_incarnation(disk, Path::new("simulated"), now, None).map_err(|error| error.to_string())?;
+            handle_torn_tail(&self.machine.disk, self.clock().now()).map_err(|error| error.to_string())?;
         }
         tokio::spawn(Arc::clone(committer).run());
         self.assemble(committer, supervisor, Arc::new(continuity)).await
@@ -391,4 +393,16 @@ async fn serve(
             }
         });
     }
+}
+
+/// Starts a new incarnation after a torn write, unless the store belongs to a Raft member. This
+/// mirrors the code that opens a RocksDB store.
+pub(super) fn handle_torn_tail(disk: &SimDisk, now: WallTime) -> Result<(), StartError> {
+    if stored_bootstrap(disk)?.region_in_use().is_some() {
+        disk.recorder.reached("Raft member restarted after a torn write");
+    } else {
+        bump_incarnation(disk, Path::new("simulated"), now, None)?;
+        disk.recorder.reached("new incarnation after a torn write");
+    }
+    Ok(())
 }

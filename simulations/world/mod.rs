@@ -315,9 +315,6 @@ impl World {
         self.boots += 1;
         let boot = self.boots;
         self.recorder().record_boot(site);
-        if self.machine(site).has_torn_tail {
-            self.recorder().reached("new incarnation after a torn write");
-        }
         let rng = Rng::new(self.seed, &format!("boot {boot} of {site}"));
         let node = self.node_mut(site);
         let process = Process::boot(&mut node.machine, rng);

@@ -15,10 +15,11 @@ use atoll_core::model::cluster::placement::CopyId;
 use atoll_node::{EngineStorage, NodeHooks, PlacementStorage, StartError};
 use atoll_runtime::env::Clock;
 use atoll_runtime::supervision::Supervisor;
-use atoll_storage::{ExpectedIdentity, MemoryShards, bump_incarnation, check_or_create};
+use atoll_storage::{ExpectedIdentity, MemoryShards, check_or_create};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
+use super::boot::handle_torn_tail;
 use super::chunks::SimChunks;
 use super::committer::SimCommitter;
 use super::disk::{CrashedWrite, SimDisk};
@@ -36,7 +37,7 @@ pub(super) struct PlacementDirectory {
 impl PlacementDirectory {
     pub(super) fn lose_power(&mut self) {
         for (copy, disk) in &self.copies {
-            if disk.crash() == CrashedWrite::Torn && disk.site.is_single_node {
+            if disk.crash() == CrashedWrite::Torn {
                 self.torn.push(*copy);
             }
         }
@@ -84,7 +85,7 @@ impl Mounted {
         };
         check_or_create(disk.as_ref(), path, expected)?;
         if is_torn {
-            bump_incarnation(disk.as_ref(), path, expected.now, None)?;
+            handle_torn_tail(&disk, expected.now)?;
             self.disk.placements.lock().clear_torn_tail(copy);
         }
         let committer = Arc::new(SimCommitter::new(Arc::clone(&disk)));

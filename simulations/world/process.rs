@@ -55,9 +55,7 @@ impl Machine {
     /// Simulates a power loss and returns its effect on the in-flight write.
     pub fn lose_power(&mut self) -> CrashedWrite {
         let crashed_write = self.disk.crash();
-        // In a multi-node region, a torn write is equivalent to a lost write: it was never
-        // acknowledged, and the other replicas have all committed entries.
-        self.has_torn_tail |= crashed_write == CrashedWrite::Torn && self.site.is_single_node;
+        self.has_torn_tail |= crashed_write == CrashedWrite::Torn;
         crashed_write
     }
 }

@@ -5,3 +5,4 @@ pub mod groups;
 pub mod health;
 pub mod local_replicas;
 pub mod members;
+pub mod placements;

@@ -497,13 +497,18 @@ fn liveness_phase(
 pub fn check_converged(world: &World) -> Result<(), String> {
     check_leaders(world)?;
     groups::check_settled(world)?;
-    let mut first: BTreeMap<PartitionId, (Site, _)> = BTreeMap::new();
-    for (site, handles) in world.members_serving()? {
+    crate::monitors::placements::check_settled(world)?;
+    let mut first: BTreeMap<_, (Site, _)> = BTreeMap::new();
+    let members = world.members_serving()?.into_iter();
+    let engines = members.flat_map(|(site, _)| std::iter::repeat(site).zip(world.engines(site)));
+    for (site, handles) in engines {
+        let placement = handles.scope.name();
+        let engine = placement.map_or_else(String::new, |name| format!(" of {name}"));
         for partition in handles.partitions.ids() {
             let view = handles.partitions.view(partition);
             if view.held_commits > 0 || view.stopped.is_some() || view.write_failure.is_some() {
                 return Err(format!(
-                    "partition {partition} on {site} is not quiescent: {view:?}"
+                    "partition {partition}{engine} on {site} is not quiescent: {view:?}"
                 ));
             }
             // Only compare nodes that hold a replica of the partition.
@@ -512,14 +517,16 @@ pub fn check_converged(world: &World) -> Result<(), String> {
             }
             if view.tombstones.count > 0 {
                 return Err(format!(
-                    "partition {partition} on {site} has unpurged tombstones: {view:?}"
+                    "partition {partition}{engine} on {site} has unpurged tombstones: {view:?}"
                 ));
             }
             let ours = (view.vector, view.digest_root);
-            let (other, theirs) = first.entry(partition).or_insert_with(|| (site, ours.clone()));
+            let (other, theirs) = first
+                .entry((placement, partition))
+                .or_insert_with(|| (site, ours.clone()));
             if ours != *theirs {
                 return Err(format!(
-                    "partition {partition} differs: {site} has {ours:?}, but {other} has {theirs:?}"
+                    "partition {partition}{engine} differs: {site} has {ours:?}, but {other} has {theirs:?}"
                 ));
             }
         }

@@ -35,6 +35,12 @@ impl Settings {
         table.insert(key.to_owned(), value.to_string());
     }
 
+    /// Takes over the options that `other` has for one region.
+    pub fn copy_region(&mut self, other: &Self, region: &str) {
+        let table = other.region_tables.get(region).cloned().unwrap_or_default();
+        self.region_tables.insert(region.to_owned(), table);
+    }
+
     /// Adds complete tables, such as a `[[backup]]` entry.
     pub fn append(&mut self, tables: &str) {
         let _ = writeln!(self.appended, "{tables}");

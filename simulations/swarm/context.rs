@@ -1,6 +1,7 @@
 //! An activity's access to the cluster, the world and the state of the run.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +45,8 @@ pub(super) struct RunState {
     recorder: Recorder,
     ledger: Ledger,
     regions: Mutex<Vec<RegionId>>,
+    /// The region that receives the requests for each removed region.
+    redirects: Mutex<BTreeMap<RegionId, RegionId>>,
     singletons: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
     pub activities: Vec<(Feature, Arc<dyn Activity>)>,
     pub containers: Mutex<Vec<Container>>,
@@ -67,6 +70,7 @@ impl RunState {
             recorder: world.recorder().clone(),
             ledger: Ledger::default(),
             regions: Mutex::new(regions),
+            redirects: Mutex::default(),
             singletons: Mutex::default(),
             activities: activities.collect(),
             containers: Mutex::default(),
@@ -157,6 +161,16 @@ impl Context {
         self.state.regions.lock().retain(|live| *live != region);
     }
 
+    /// Sends all further requests for a removed region to `successor`.
+    pub fn redirect(&self, removed: RegionId, successor: RegionId) {
+        self.state.redirects.lock().insert(removed, successor);
+    }
+
+    fn resolve(&self, region: RegionId) -> RegionId {
+        let successor = self.state.redirects.lock().get(&region).copied();
+        successor.map_or(region, |successor| self.resolve(successor))
+    }
+
     /// Returns the simulated time, which excludes [skipped](World::skip) time.
     pub fn now(&self) -> Moment {
         time::now()
@@ -229,7 +243,7 @@ impl Context {
         let target: Target = target.into();
         let region = match target {
             Target::Any => self.random_region(),
-            Target::Region(region) => region,
+            Target::Region(region) => self.resolve(region),
             Target::Node(site) => site.region,
         };
         let summary = format!("{} {} sent at {}", call.method, call.path, self.now());

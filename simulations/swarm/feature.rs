@@ -43,6 +43,15 @@ features! {
     // Node and region procedures.
 
     // Placements.
+    Placements => workloads::placements::PLACEMENTS,
+    ChangePlacements => super::operator::placements::CHANGE_PLACEMENTS,
+    RecreatePlacements => super::operator::placements::RECREATE_PLACEMENTS,
+    AddRegions => super::operator::regions::ADD_REGIONS,
+    DecommissionRegions => super::operator::regions::DECOMMISSION_REGIONS,
+    EvictRegions => super::operator::regions::EVICT_REGIONS,
+    Hubs => super::operator::routing::HUBS,
+    DrainRegions => super::operator::routing::DRAIN_REGIONS,
+    MoveHomes => super::operator::routing::MOVE_HOMES,
 
     // Deletion.
 

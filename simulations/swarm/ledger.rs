@@ -4,7 +4,7 @@
 //! sent. Writes in different regions count as concurrent, unless both are global. A write with an
 //! unknown outcome may take effect at any later time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use atoll_core::model::ids::RegionId;
@@ -100,11 +100,6 @@ impl Write {
     pub fn is_acknowledged_by(&self, moment: Moment) -> bool {
         self.outcome == Outcome::Acknowledged && self.finished.is_some_and(|finished| finished <= moment)
     }
-
-    fn follows(&self, earlier: &Self) -> bool {
-        let are_global = self.level == Level::Global && earlier.level == Level::Global;
-        earlier.is_acknowledged_by(self.sent) && (self.region == earlier.region || are_global)
-    }
 }
 
 impl fmt::Display for Write {
@@ -126,12 +121,38 @@ pub struct WriteId {
 
 /// The writes of all activities.
 #[derive(Default)]
-pub struct Ledger(Mutex<BTreeMap<Key, Vec<Write>>>);
+pub struct Ledger {
+    writes: Mutex<BTreeMap<Key, Vec<Write>>>,
+    placed: Mutex<BTreeSet<String>>,
+    outside: Mutex<BTreeSet<RegionId>>,
+}
 
 impl Ledger {
+    /// Records that a container is in the placement.
+    pub fn mark_placed(&self, container: &str) {
+        self.placed.lock().insert(container.to_owned());
+    }
+
+    /// Records that a region is outside the placement for at least part of the run.
+    pub fn mark_outside(&self, region: RegionId) {
+        self.outside.lock().insert(region);
+    }
+
+    /// Returns whether any member of the placement may have executed a write. A proxy can fail over
+    /// to a member that is missing the earlier writes, so only global writes are then ordered.
+    pub fn may_be_proxied(&self, key: &Key, write: &Write) -> bool {
+        self.placed.lock().contains(&key.container) && self.outside.lock().contains(&write.region)
+    }
+
+    fn follows(&self, key: &Key, later: &Write, earlier: &Write) -> bool {
+        let are_global = later.level == Level::Global && earlier.level == Level::Global;
+        let is_same_region = later.region == earlier.region && !self.may_be_proxied(key, later);
+        earlier.is_acknowledged_by(later.sent) && (is_same_region || are_global)
+    }
+
     /// Records a write that is about to be sent. Its outcome is unknown until [`Self::finish`].
     pub fn begin(&self, key: &Key, value: Option<Bytes>, region: RegionId, level: Level) -> WriteId {
-        let mut keys = self.0.lock();
+        let mut keys = self.writes.lock();
         let writes = keys.entry(key.clone()).or_default();
         writes.push(Write {
             value,
@@ -148,7 +169,7 @@ impl Ledger {
     }
 
     pub fn finish(&self, id: &WriteId, outcome: Outcome) {
-        let mut keys = self.0.lock();
+        let mut keys = self.writes.lock();
         if let Some(write) = keys.get_mut(&id.key).and_then(|writes| writes.get_mut(id.index)) {
             write.finished = Some(time::now());
             write.outcome = outcome;
@@ -158,7 +179,7 @@ impl Ledger {
     /// Allows the loss of the acknowledged writes that match, for example the unreplicated local
     /// writes of a destroyed region. Their outcome becomes unknown.
     pub fn excuse(&self, may_be_lost: impl Fn(&Key, &Write) -> bool) {
-        for (key, writes) in self.0.lock().iter_mut() {
+        for (key, writes) in self.writes.lock().iter_mut() {
             for write in writes {
                 if write.outcome == Outcome::Acknowledged && may_be_lost(key, write) {
                     write.outcome = Outcome::Unknown;
@@ -169,16 +190,16 @@ impl Ledger {
 
     /// Stops tracking the keys that match.
     pub fn remove(&self, matches: impl Fn(&Key) -> bool) {
-        self.0.lock().retain(|key, _| !matches(key));
+        self.writes.lock().retain(|key, _| !matches(key));
     }
 
     pub fn keys(&self) -> Vec<Key> {
-        self.0.lock().keys().cloned().collect()
+        self.writes.lock().keys().cloned().collect()
     }
 
     /// Returns the writes of a key, in the order sent.
     pub fn history(&self, key: &Key) -> Vec<Write> {
-        self.0.lock().get(key).cloned().unwrap_or_default()
+        self.writes.lock().get(key).cloned().unwrap_or_default()
     }
 
     /// Returns the values that a replica may have if it has received all writes that were
@@ -190,7 +211,7 @@ impl Ledger {
             allowed.push(None);
         }
         for (index, write) in writes.iter().enumerate() {
-            let replaces = |later: &Write| later.is_acknowledged_by(since) && later.follows(write);
+            let replaces = |later: &Write| later.is_acknowledged_by(since) && self.follows(key, later, write);
             if write.outcome != Outcome::Rejected && !writes[index + 1..].iter().any(replaces) {
                 allowed.push(write.value.clone());
             }

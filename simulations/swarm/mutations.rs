@@ -14,6 +14,13 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         // Node and region procedures.
 
         // Placements.
+        Mutation::DeleteUsedPlacement | Mutation::PinPlainKey => only(2, 1, &[Feature::Placements]),
+        Mutation::KeepObsoleteCopy
+        | Mutation::RemoveMemberWithoutShipping
+        | Mutation::IgnoreLateCancellation => only(2, 1, &[Feature::ChangePlacements]),
+        Mutation::LeaveWithoutChunks => only(2, 1, &[Feature::DecommissionRegions]),
+        Mutation::KeepEvictedHomes => only(3, 1, &[Feature::EvictRegions, Feature::MoveHomes]),
+        Mutation::EvictWithoutPlacementSurvey => only(3, 1, &[Feature::EvictRegions, Feature::Placements]),
 
         // Deletion.
 

@@ -231,6 +231,15 @@ impl World {
             .unwrap_or_default()
     }
 
+    /// Returns the state of the global engine and of the placement engines that run on a node.
+    pub fn engines(&self, site: Site) -> Vec<Arc<EngineState>> {
+        let placed = self
+            .placement_engines(site)
+            .into_iter()
+            .map(|engine| Arc::clone(&engine.handles));
+        self.handles(site).into_iter().chain(placed).collect()
+    }
+
     pub fn is_serving(&self, site: Site) -> bool {
         self.with_status(site, |status| status.handles.is_some()) == Some(true)
     }

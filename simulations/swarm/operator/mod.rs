@@ -1,3 +1,7 @@
 //! Administrative procedures, which use the same API as the CLI.
 
 pub mod configuration;
+mod endpoint;
+pub mod placements;
+pub mod regions;
+pub mod routing;

@@ -1,3 +1,4 @@
 //! Clients that write and delete data, and check the results.
 
 pub mod basic;
+pub mod placements;

@@ -235,7 +235,9 @@ impl Chaos {
         }
         if self.should_inject(faults.failed_write) {
             let outcome = *self.rng.pick(&[FailedWrite::Lost, FailedWrite::Landed]);
-            disk.fail_next_write(outcome);
+            for engine in disk.with_copies() {
+                engine.fail_next_write(outcome);
+            }
         }
     }
 

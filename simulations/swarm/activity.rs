@@ -89,6 +89,11 @@ pub trait Activity: Send + Sync {
         Ok(())
     }
 
+    /// Runs alone after `finish`, on a cluster with full redundancy.
+    async fn drill(&self, _context: &Context) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Inspects the world after every tick of every phase. Must be cheap.
     fn on_tick(&self, _context: &Context, _world: &mut World) {}
 

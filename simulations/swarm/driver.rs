@@ -7,7 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::context::RunState;
-use super::{Activity, Context, Plan, Property, ledger};
+use super::properties::liveness;
+use super::{Activity, Context, Plan, Property, ledger, losses};
 use crate::evidence::Moment;
 use crate::faults::activities;
 use crate::faults::chaos::Chaos;
@@ -90,12 +91,50 @@ impl Driver<'_> {
         self.context.state.faults.close();
         self.join()?;
 
+        if !losses::has_excess(&self.context) {
+            self.wait_for_redundancy()?;
+        }
         self.verify()?;
         for phase in [Phase::Check, Phase::Finish] {
             self.start(phase);
             self.join()?;
         }
+        self.wait_for_redundancy()?;
+        for (context, activity) in self.activities.clone() {
+            let started = self.world.now();
+            self.run_alone(context.clone(), async move { activity.drill(&context).await })?;
+            // An activity without a drill returns within one tick.
+            if self.world.now() > started + self.world.tick {
+                self.wait_for_redundancy()?;
+            }
+        }
+        let context = self.context.clone();
+        self.run_alone(
+            context.clone(),
+            async move { liveness::check_cleanup(&context).await },
+        )?;
+        self.wait_for_redundancy()?;
         self.verify()
+    }
+
+    fn wait_for_redundancy(&mut self) -> Result<(), Violated> {
+        self.context.event("waiting for full redundancy");
+        let regions = self.context.regions();
+        self.wait_for(|world| liveness::check_redundancy(world, &regions))
+    }
+
+    /// Steps until `task` has returned. Its error is a liveness violation.
+    fn run_alone(
+        &mut self,
+        context: Context,
+        task: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) -> Result<(), Violated> {
+        self.spawn(context.name, async move {
+            if let Err(detail) = task.await {
+                context.violation(Property::Liveness, detail);
+            }
+        });
+        self.join()
     }
 
     /// Checks that the cluster converges, has the data in the ledger and becomes healthy.

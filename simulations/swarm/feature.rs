@@ -37,6 +37,21 @@ features! {
     Panics => faults::transient::PANICS,
 
     // Durability and permanent losses.
+    Durability => super::properties::honesty::DURABILITY,
+    ErasureCoding => workloads::packing::ERASURE_CODING,
+    ExplicitScheme => workloads::packing::EXPLICIT_SCHEME,
+    ChangeCoding => super::operator::coding::CHANGE_CODING,
+    ColdTier => workloads::packing::COLD_TIER,
+    MassDeletes => workloads::packing::MASS_DELETES,
+    BitRot => faults::bit_rot::BIT_ROT,
+    LostStripe => super::drills::lost_data::LOST_STRIPE,
+    LostColdObject => super::drills::lost_data::LOST_COLD_OBJECT,
+    LostCatalog => super::drills::lost_data::LOST_CATALOG,
+    LongOutage => super::drills::lost_data::LONG_OUTAGE,
+    FullObjectDisk => super::drills::reports::FULL_OBJECT_DISK,
+    ReclaimableSpace => super::drills::reports::RECLAIMABLE_SPACE,
+    StuckWorker => super::drills::reports::STUCK_WORKER,
+    LostManifest => super::drills::lost_data::LOST_MANIFEST,
 
     // Backups.
 

@@ -7,14 +7,17 @@
 mod activity;
 mod containers;
 mod context;
+mod drills;
 pub mod driver;
 mod faults;
 mod feature;
 mod http;
 mod ledger;
+mod losses;
 pub mod mutations;
 mod operator;
 mod plan;
+mod properties;
 mod workloads;
 
 pub use self::activity::{Activity, Definition};

@@ -8,6 +8,23 @@ use super::{Feature, Selection, Shape};
 pub fn selection(bug: Mutation) -> Option<Selection> {
     Some(match bug {
         // Durability and permanent losses.
+        Mutation::SkipShardAdoption => only(1, 1, &[Feature::LostCatalog]),
+        Mutation::SkipColdAdoption => only(1, 1, &[Feature::LostCatalog, Feature::ColdTier]),
+        Mutation::ReportLostAsRemote | Mutation::CountListedShards | Mutation::SkipShardScrub => {
+            only(1, 1, &[Feature::LostStripe])
+        }
+        Mutation::DefaultToSingleParity => only(1, 3, &[Feature::ErasureCoding]),
+        Mutation::IgnorePendingEncoding => only(1, 3, &[Feature::ExplicitScheme, Feature::BitRot]),
+        Mutation::PreferSpaceToRedundancy => only(1, 4, &[Feature::LongOutage]),
+        Mutation::IgnoreFullObjectDisks | Mutation::SurveyIgnoresDisks => {
+            only(1, 1, &[Feature::FullObjectDisk])
+        }
+        Mutation::IgnoreStuckWorkers | Mutation::PauseAfterOutage => only(2, 1, &[Feature::StuckWorker]),
+        Mutation::SkipColdScrub | Mutation::LeakColdObjects => only(1, 1, &[Feature::LostColdObject]),
+        Mutation::WaitForLostManifest => only(1, 1, &[Feature::LostManifest]),
+        Mutation::HideReclaimableSpace => only(1, 1, &[Feature::ReclaimableSpace]),
+        Mutation::IgnoreSchemeChange => only(1, 3, &[Feature::ChangeCoding]),
+        Mutation::SkipRepacking => only(1, 1, &[Feature::MassDeletes]),
 
         // Backups.
 

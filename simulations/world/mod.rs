@@ -378,6 +378,10 @@ impl World {
         process.is_some_and(Process::is_stopping)
     }
 
+    pub fn is_frozen(&self, site: Site) -> bool {
+        self.node(site).frozen_until.is_some()
+    }
+
     /// Suspends a process until `until`, like `SIGSTOP`.
     pub fn freeze(&mut self, site: Site, until: Moment) {
         if self.is_up(site) {

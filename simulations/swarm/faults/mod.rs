@@ -1,4 +1,5 @@
 //! Faults that a swarm seed can enable.
 
+pub mod bit_rot;
 pub mod clocks;
 pub mod transient;

@@ -1,4 +1,5 @@
 //! Clients that write and delete data, and check the results.
 
 pub mod basic;
+pub mod packing;
 pub mod placements;

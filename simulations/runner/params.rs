@@ -336,7 +336,7 @@ impl RunParams {
         self.cluster(&vec![region_nodes; usize::try_from(self.regions).unwrap_or(0)])
     }
 
-    fn region_name(&self, number: usize) -> String {
+    pub fn region_name(&self, number: usize) -> String {
         if self.hubs == 0 && self.regions <= REGION_NAMES.len() as u64 {
             REGION_NAMES[number].to_owned()
         } else {

@@ -70,7 +70,14 @@ features! {
 
     // Deletion.
 
-    // Sinks, encryption and tiering.
+    // Sinks, encryption and authentication.
+    Sinks => workloads::sinks::SINKS,
+    Encryption => super::security::at_rest::ENCRYPTION,
+    Sse => super::security::sse::SSE,
+    KmsKeys => super::security::kms::KMS_KEYS,
+    AuthKeyRotation => super::security::kms::AUTH_KEY_ROTATION,
+    AccessKeys => super::security::access_keys::ACCESS_KEYS,
+    LongOutage => super::security::access_keys::LONG_OUTAGE,
 
     // Clocks.
     ClockJumps => faults::clocks::CLOCK_JUMPS,

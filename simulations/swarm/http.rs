@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use atoll_api::internals::Encrypted;
 use atoll_api::s3::S3Port;
 use atoll_core::model::ids::RegionId;
 use axum::body::Body;
@@ -113,7 +114,7 @@ impl Call {
             .method(self.method.clone())
             .uri(self.path.as_str());
         if self.is_s3 {
-            request = request.extension(S3Port).header(header::HOST, "atoll");
+            request = request.extension(S3Port).extension(Encrypted).header(header::HOST, "atoll");
         }
         if !self.body.is_empty() {
             request = request.header(header::CONTENT_LENGTH, self.body.len());

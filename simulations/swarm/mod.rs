@@ -18,6 +18,7 @@ pub mod mutations;
 mod operator;
 mod plan;
 mod properties;
+mod security;
 mod workloads;
 
 pub use self::activity::{Activity, Definition};

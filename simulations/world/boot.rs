@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use atoll_api::{ApiService, IgnoreRequests};
-use atoll_cluster::metadata::AccessRules;
 use atoll_cluster::state::Continuity;
 use atoll_coordinator::request::Executor;
 use atoll_core::config::ClusterConfig;
@@ -26,7 +25,6 @@ use atoll_runtime::env::{Clock as _, ColdTier, Entropy, TlsCredentialStatus};
 use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::TraceOptions;
 use atoll_services::admin::FixedConfiguration;
-use atoll_services::cdc::sink::NetworkSinks;
 use atoll_storage::{ExpectedIdentity, Identity, MemoryShards, bump_incarnation, check_or_create};
 use axum::body::Body;
 use axum::http::{Request, Response};
@@ -243,6 +241,7 @@ impl Boot {
         committer: &Arc<SimCommitter>,
         supervisor: &Arc<Supervisor>,
     ) -> Result<Components, String> {
+super::keys::unlock(&self.machine, supervisor).await;
         let continuity = match atoll_storage::read(self.machine.disk.as_ref(), Path::new("simulated")) {
             Ok(None) => Continuity::new_store(),
             _ if self.machine.has_torn_tail => Continuity::torn_log(),
@@ -307,19 +306,19 @@ impl Boot {
             shards: Arc::<MemoryShards>::clone(&self.machine.disk.shards),
             cold: self.machine.cold.clone().map(|store| ColdTier::new(store)),
             network: Arc::new(self.machine.fabric.open(self.machine.site)),
-            sinks: Arc::new(NetworkSinks),
+            sinks: self.machine.receiver.connector(self.machine.name.clone()),
             blocking: BlockingWork::Inline,
             raft_entries_kept: self.machine.raft_entries_retained,
             supported_level: self.machine.supported_level,
             start_empty: false,
-            backup_io: self.machine.external.connect(self.machine.site.to_string()),
+            backup_io: self.machine.external.connect(self.machine.name.clone()),
             scratch: std::env::temp_dir(),
-            fingerprint: atoll_storage::DirectoryFingerprint::default(),
+            fingerprint: self.machine.fingerprint,
             is_replica_id_confirmed: false,
             continuity: Arc::clone(&continuity),
             new_incarnation: false,
             tracing: TraceOptions::default(),
-            access: AccessRules::default(),
+            access: self.machine.keys.access_rules(&cluster),
             audit: None,
         };
         let far_future = SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000);
@@ -328,7 +327,7 @@ impl Boot {
             render_metrics: Box::new(|_| String::new()),
             requests: Arc::new(IgnoreRequests),
             lag: Arc::new(IgnoreLag),
-            encryption: None,
+            encryption: self.machine.keys.admin(),
             configuration: Arc::new(FixedConfiguration {
                 version: String::new(),
                 since: SystemTime::UNIX_EPOCH,

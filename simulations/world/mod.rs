@@ -8,16 +8,19 @@
 
 mod boot;
 mod chunks;
+pub mod clone;
 mod committer;
 pub mod disk;
 pub mod external;
 mod external_client;
 mod gateway;
+pub mod keys;
 mod membership;
 pub mod network;
 mod placement;
 mod process;
 pub mod raft_state;
+pub mod receiver;
 pub mod recorder;
 pub mod site;
 pub mod time;
@@ -29,6 +32,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_storage::DirectoryFingerprint;
 use atoll_cluster::EngineState;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::RegionId;
@@ -39,6 +43,8 @@ use tokio::runtime::Runtime;
 pub use self::gateway::{CallResult, Gateway};
 pub use self::membership::Membership;
 
+use self::clone::ClonedCluster;
+use self::receiver::Receiver;
 use self::disk::{CrashedWrite, DiskSpeed, SimDisk};
 use self::external::ExternalStore;
 use self::gateway::Endpoints;
@@ -87,6 +93,7 @@ pub struct World {
     pub tick: Duration,
     now: Moment,
     nodes: BTreeMap<Site, Node>,
+    cloned: Option<ClonedCluster>,
     clients: Runtime,
     clients_anchor: Anchor,
     endpoints: Arc<Mutex<Endpoints>>,
@@ -122,6 +129,7 @@ impl World {
         let regions = machines.region_ids().filter(|_| params.has_packs);
         let cold: BTreeMap<_, _> = regions.map(|region| (region, Arc::default())).collect();
         let external = ExternalStore::new(seed, recorder.clone());
+let receiver = Arc::new(Receiver::new(seed, recorder.clone()));
         let node = |site: Site| {
             let rng = Rng::new(seed, &format!("disk of {site}"));
             let machine = Machine {
@@ -132,6 +140,10 @@ impl World {
                 hosts_placements: params.has_placement,
                 cold: cold.get(&site.region).cloned(),
                 external: external.clone(),
+receiver: Arc::clone(&receiver),
+name: site.to_string(),
+keys: Arc::default(),
+fingerprint: DirectoryFingerprint::default(),
                 clock: Arc::default(),
                 fabric: fabric.clone(),
                 has_torn_tail: false,
@@ -166,6 +178,7 @@ impl World {
             tick: params.tick,
             now: Moment::default(),
             nodes,
+cloned: None,
             clients,
             clients_anchor,
             endpoints: Arc::new(Mutex::new(endpoints)),
@@ -398,6 +411,8 @@ impl World {
         let duration = Duration::from_secs(duration.as_secs());
         self.recorder()
             .event(format_args!("all machines skip {duration:?}"));
+// An exact image may take over the targets of an original that is suspended this long.
+self.stop_clone();
         time::skip(duration);
         for process in self.nodes.values_mut().filter_map(|node| node.process.as_mut()) {
             process.skip(duration);
@@ -430,6 +445,7 @@ impl World {
                 node.kill(&self.endpoints);
             }
         }
+if let Some(cloned) = &self.cloned { cloned.run_until(until); }
         process::run_until(&self.clients, self.clients_anchor, until);
         self.now = until;
         time::set_outside(until);

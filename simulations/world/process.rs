@@ -7,7 +7,7 @@ use atoll_cluster::EngineState;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_node::internals::Engines;
-use atoll_storage::MemoryCold;
+use atoll_storage::{DirectoryFingerprint, MemoryCold};
 use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Runtime;
@@ -20,6 +20,8 @@ use super::external::ExternalStore;
 use super::gateway::Incoming;
 use super::network::Fabric;
 use super::placement::Mounted;
+use super::keys::Keys;
+use super::receiver::Receiver;
 use super::site::Site;
 use super::time::{self, Anchor, ProcessClock, SimClock};
 use crate::evidence::Moment;
@@ -39,6 +41,11 @@ pub struct Machine {
     /// The region's cold store, if it has one.
     pub cold: Option<Arc<MemoryCold>>,
     pub external: ExternalStore,
+    pub receiver: Arc<Receiver>,
+    /// The name under which external services record the machine's requests.
+    pub name: String,
+    pub keys: Arc<Keys>,
+    pub fingerprint: DirectoryFingerprint,
     pub clock: Arc<SimClock>,
     pub fabric: Fabric,
     /// Whether the last crash tore a write. A real store detects this when it is opened.

@@ -3,3 +3,4 @@
 pub mod basic;
 pub mod packing;
 pub mod placements;
+pub mod sinks;

@@ -31,6 +31,7 @@ enum Corruption {
     Detected,
 }
 
+#[derive(Clone)]
 struct Stored {
     bytes: Bytes,
     put_at: WallTime,
@@ -79,6 +80,11 @@ impl ChunkMemory {
 
     pub fn clear_full(&self) {
         self.set_put_error(None);
+    }
+
+    /// Replaces all chunks with those of `source`.
+    pub fn copy_from(&self, source: &Self) {
+        self.0.lock().chunks.clone_from(&source.0.lock().chunks);
     }
 
     /// Makes all puts fail with `error`. Pass `None` to clear the fault.

@@ -114,7 +114,10 @@ impl Call {
             .method(self.method.clone())
             .uri(self.path.as_str());
         if self.is_s3 {
-            request = request.extension(S3Port).extension(Encrypted).header(header::HOST, "atoll");
+            request = request
+                .extension(S3Port)
+                .extension(Encrypted)
+                .header(header::HOST, "atoll");
         }
         if !self.body.is_empty() {
             request = request.header(header::CONTENT_LENGTH, self.body.len());

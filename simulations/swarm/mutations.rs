@@ -42,15 +42,19 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         // Deletion.
 
         // Sinks, encryption and authentication.
-Mutation::SinkSkipsUndelivered => only(1, 1, &[Feature::Sinks, Feature::Crashes]),
-Mutation::SinkIgnoresKeyOrder | Mutation::ReplayDiscardsRejected => only(1, 1, &[Feature::Sinks]),
-Mutation::RewrapOnlyInMemory | Mutation::AdoptMistakenRootKey | Mutation::EncryptOnlyValues => only(1, 1, &[Feature::Encryption]),
-Mutation::IgnoreBucketEncryption => only(1, 1, &[Feature::Sse]),
-Mutation::SkipKmsConfirmation => only(2, 1, &[Feature::KmsKeys, Feature::Partitions]),
-Mutation::ResealWithoutWrite => only(1, 1, &[Feature::AuthKeyRotation]),
-Mutation::ConfirmAccessKeyEarly => only(2, 1, &[Feature::AccessKeys, Feature::Partitions]),
-Mutation::KeepRotatedSecret => only(1, 1, &[Feature::AccessKeys]),
-Mutation::RejectKeysWhenIsolated => only(2, 1, &[Feature::LongOutage]),
+        Mutation::SinkSkipsUndelivered => only(1, 1, &[Feature::Sinks, Feature::Crashes]),
+        Mutation::SinkIgnoresKeyOrder | Mutation::ReplayDiscardsRejected => only(1, 1, &[Feature::Sinks]),
+        Mutation::RewrapOnlyInMemory | Mutation::AdoptMistakenRootKey | Mutation::EncryptOnlyValues => {
+            only(1, 1, &[Feature::Encryption])
+        }
+        Mutation::IgnoreBucketEncryption => only(1, 1, &[Feature::Sse]),
+        Mutation::SkipKmsConfirmation => only(2, 1, &[Feature::KmsKeys, Feature::Partitions]),
+        Mutation::ResealWithoutWrite => only(1, 1, &[Feature::AuthKeyRotation]),
+        Mutation::ConfirmAccessKeyEarly => only(2, 1, &[Feature::AccessKeys, Feature::Partitions]),
+        Mutation::ResealOnlyLocalKeys => only(3, 1, &[Feature::AuthKeyRotation, Feature::Partitions]),
+        Mutation::ExpireSecretByLocalClock => only(2, 1, &[Feature::AccessKeys, Feature::ClockJumps]),
+        Mutation::KeepRotatedSecret => only(1, 1, &[Feature::AccessKeys]),
+        Mutation::RejectKeysWhenIsolated => only(2, 1, &[Feature::LongOutage]),
 
         // Basic workloads and clocks.
         Mutation::ForgetReferences => only(1, 1, &[Feature::Objects]),

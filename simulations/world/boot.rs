@@ -241,7 +241,7 @@ impl Boot {
         committer: &Arc<SimCommitter>,
         supervisor: &Arc<Supervisor>,
     ) -> Result<Components, String> {
-super::keys::unlock(&self.machine, supervisor).await;
+        super::keys::unlock(&self.machine, supervisor).await;
         let continuity = match atoll_storage::read(self.machine.disk.as_ref(), Path::new("simulated")) {
             Ok(None) => Continuity::new_store(),
             _ if self.machine.has_torn_tail => Continuity::torn_log(),

@@ -35,7 +35,11 @@ impl CopyMethod {
     fn fingerprint(self, original: DirectoryFingerprint) -> DirectoryFingerprint {
         let mount = !original.mount;
         match self {
-            Self::Files => DirectoryFingerprint { directory: !original.directory, mount, is_copy: true },
+            Self::Files => DirectoryFingerprint {
+                directory: !original.directory,
+                mount,
+                is_copy: true,
+            },
             Self::Image => DirectoryFingerprint { mount, ..original },
         }
     }
@@ -75,17 +79,22 @@ impl World {
         let mut processes = Vec::new();
         for &site in sites {
             let original = self.machine(site);
-            let disk = SimDisk::new(site, self.speed, rng(&format!("disk of {site}")), recorder.clone());
+            let disk = SimDisk::new(
+                site,
+                self.speed,
+                rng(&format!("disk of {site}")),
+                recorder.clone(),
+            );
             let disk = Arc::new(disk);
             disk.restore(&original.disk.snapshot());
             for (copy, source) in disk.with_copies().iter().zip(original.disk.with_copies()) {
                 copy.chunks().copy_from(&source.chunks());
                 copy.shards.copy_from(&source.shards);
             }
-let mut cluster = ClusterConfig::clone(&original.cluster);
-cluster.objects.garbage_grace = GARBAGE_GRACE;
+            let mut cluster = ClusterConfig::clone(&original.cluster);
+            cluster.objects.garbage_grace = GARBAGE_GRACE;
             let mut machine = Machine {
-cluster: Arc::new(cluster),
+                cluster: Arc::new(cluster),
                 name: CLONE.to_owned(),
                 disk,
                 fabric: fabric.clone(),
@@ -98,7 +107,11 @@ cluster: Arc::new(cluster),
             endpoints.listed.insert(site);
             processes.push((site, process));
         }
-        let gateway = Gateway::new(Arc::new(Mutex::new(endpoints)), rng("gateway"), sites.iter().copied());
+        let gateway = Gateway::new(
+            Arc::new(Mutex::new(endpoints)),
+            rng("gateway"),
+            sites.iter().copied(),
+        );
         self.cloned = Some(ClonedCluster { fabric, processes });
         gateway
     }

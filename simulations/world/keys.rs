@@ -40,7 +40,10 @@ impl KeyFiles for Files {
     fn write<'a>(&'a self, path: &'a Path, text: String) -> BoxFuture<'a, Result<(), KeyError>> {
         Box::pin(async move {
             if self.is_encrypted(path) && self.fails_next_write.swap(false, Ordering::Relaxed) {
-                return Err(KeyError::Write(path.to_owned(), io::ErrorKind::StorageFull.into()));
+                return Err(KeyError::Write(
+                    path.to_owned(),
+                    io::ErrorKind::StorageFull.into(),
+                ));
             }
             sleep(KEY_WRITE_TIME / 2).await;
             self.contents.lock().insert(path.to_owned(), text);
@@ -65,7 +68,12 @@ pub struct Keys {
 impl Keys {
     /// Returns the contents of a file, which are empty if the file does not exist.
     pub fn read(&self, name: &str) -> String {
-        self.files.contents.lock().get(Path::new(name)).cloned().unwrap_or_default()
+        self.files
+            .contents
+            .lock()
+            .get(Path::new(name))
+            .cloned()
+            .unwrap_or_default()
     }
 
     pub fn install(&self, name: &str, text: &str) {
@@ -99,7 +107,9 @@ impl Keys {
     pub(super) fn access_rules(&self, cluster: &ClusterConfig) -> AccessRules {
         let name = atoll_auth::FILE_NAME;
         AccessRules {
-            auth_key: AuthKey::parse(Path::new(name), &self.read(name)).ok().map(Arc::new),
+            auth_key: AuthKey::parse(Path::new(name), &self.read(name))
+                .ok()
+                .map(Arc::new),
             max_iam_age: cluster.auth.max_iam_age,
             ..AccessRules::default()
         }
@@ -109,11 +119,16 @@ impl Keys {
 /// Unwraps or creates the data key of a booting machine, if encryption is configured. A failure is
 /// a violation, because the data on a real disk would be lost.
 pub(super) async fn unlock(machine: &Machine, supervisor: &Supervisor) {
-    let Machine { keys, site, cluster, .. } = machine;
+    let Machine {
+        keys, site, cluster, ..
+    } = machine;
     if cluster.encryption.is_none() {
         return;
     }
-    let is_empty = matches!(atoll_storage::read(machine.disk.as_ref(), Path::new("simulated")), Ok(None));
+    let is_empty = matches!(
+        atoll_storage::read(machine.disk.as_ref(), Path::new("simulated")),
+        Ok(None)
+    );
     if is_empty {
         keys.files.contents.lock().remove(Path::new(DATA_KEY_FILE));
         keys.files.is_encrypted.store(false, Ordering::Relaxed);
@@ -133,7 +148,10 @@ pub(super) async fn unlock(machine: &Machine, supervisor: &Supervisor) {
         Err(error) => recorder.report_violation("safety", format!("{site} cannot decrypt its disk: {error}")),
     }
     if previous.is_some() && previous != fingerprint() {
-        recorder.report_violation("safety", format!("{site} has replaced the key of its existing data"));
+        recorder.report_violation(
+            "safety",
+            format!("{site} has replaced the key of its existing data"),
+        );
     }
     keys.files.is_encrypted.store(true, Ordering::Relaxed);
 }

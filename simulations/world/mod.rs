@@ -32,11 +32,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_storage::DirectoryFingerprint;
 use atoll_cluster::EngineState;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::RegionId;
 use atoll_node::internals::PlacementEngine;
+use atoll_storage::DirectoryFingerprint;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
@@ -44,12 +44,12 @@ pub use self::gateway::{CallResult, Gateway};
 pub use self::membership::Membership;
 
 use self::clone::ClonedCluster;
-use self::receiver::Receiver;
 use self::disk::{CrashedWrite, DiskSpeed, SimDisk};
 use self::external::ExternalStore;
 use self::gateway::Endpoints;
 use self::network::{Fabric, Paths};
 use self::process::{ExitReason, Machine, Process, ProcessStatus};
+use self::receiver::Receiver;
 use self::recorder::{Events, Recorder};
 use self::site::{Site, sites_of};
 use self::time::Anchor;
@@ -129,7 +129,7 @@ impl World {
         let regions = machines.region_ids().filter(|_| params.has_packs);
         let cold: BTreeMap<_, _> = regions.map(|region| (region, Arc::default())).collect();
         let external = ExternalStore::new(seed, recorder.clone());
-let receiver = Arc::new(Receiver::new(seed, recorder.clone()));
+        let receiver = Arc::new(Receiver::new(seed, recorder.clone()));
         let node = |site: Site| {
             let rng = Rng::new(seed, &format!("disk of {site}"));
             let machine = Machine {
@@ -140,10 +140,10 @@ let receiver = Arc::new(Receiver::new(seed, recorder.clone()));
                 hosts_placements: params.has_placement,
                 cold: cold.get(&site.region).cloned(),
                 external: external.clone(),
-receiver: Arc::clone(&receiver),
-name: site.to_string(),
-keys: Arc::default(),
-fingerprint: DirectoryFingerprint::default(),
+                receiver: Arc::clone(&receiver),
+                name: site.to_string(),
+                keys: Arc::default(),
+                fingerprint: DirectoryFingerprint::default(),
                 clock: Arc::default(),
                 fabric: fabric.clone(),
                 has_torn_tail: false,
@@ -178,7 +178,7 @@ fingerprint: DirectoryFingerprint::default(),
             tick: params.tick,
             now: Moment::default(),
             nodes,
-cloned: None,
+            cloned: None,
             clients,
             clients_anchor,
             endpoints: Arc::new(Mutex::new(endpoints)),
@@ -411,8 +411,8 @@ cloned: None,
         let duration = Duration::from_secs(duration.as_secs());
         self.recorder()
             .event(format_args!("all machines skip {duration:?}"));
-// An exact image may take over the targets of an original that is suspended this long.
-self.stop_clone();
+        // An exact image may take over the targets of an original that is suspended this long.
+        self.stop_clone();
         time::skip(duration);
         for process in self.nodes.values_mut().filter_map(|node| node.process.as_mut()) {
             process.skip(duration);
@@ -445,7 +445,9 @@ self.stop_clone();
                 node.kill(&self.endpoints);
             }
         }
-if let Some(cloned) = &self.cloned { cloned.run_until(until); }
+        if let Some(cloned) = &self.cloned {
+            cloned.run_until(until);
+        }
         process::run_until(&self.clients, self.clients_anchor, until);
         self.now = until;
         time::set_outside(until);

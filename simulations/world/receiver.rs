@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use atoll_core::config::SinkConfig;
 use atoll_core::model::ids::RegionId;
-use atoll_services::cdc::sink::{SendError, SinkConnection, SinkConnector, SinkMessage, check_webhook_status};
+use atoll_services::cdc::sink::{
+    SendError, SinkConnection, SinkConnector, SinkMessage, check_webhook_status,
+};
 use axum::http::StatusCode;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -60,7 +62,12 @@ pub struct Receiver {
 
 impl Receiver {
     pub fn new(seed: u64, recorder: Recorder) -> Self {
-        Self { rng: Rng::new(seed, "sink receiver"), recorder, mode: Mutex::new(Mode::Healthy), deliveries: Mutex::default() }
+        Self {
+            rng: Rng::new(seed, "sink receiver"),
+            recorder,
+            mode: Mutex::new(Mode::Healthy),
+            deliveries: Mutex::default(),
+        }
     }
 
     /// Returns the port through which the machine named `sender` reaches the receiver.
@@ -68,11 +75,15 @@ impl Receiver {
         if self.mode() == Mode::Down {
             self.recorder.reached("node started while its sink was down");
         }
-        Arc::new(Connector { receiver: Arc::clone(self), sender })
+        Arc::new(Connector {
+            receiver: Arc::clone(self),
+            sender,
+        })
     }
 
     pub fn set_mode(&self, mode: Mode) {
-        self.recorder.event(format_args!("the sink's receiver is {mode:?}"));
+        self.recorder
+            .event(format_args!("the sink's receiver is {mode:?}"));
         *self.mode.lock() = mode;
     }
 
@@ -95,7 +106,11 @@ impl Receiver {
 
     /// Carries one message in either direction. The loss of a response causes a duplicate delivery.
     async fn transmit(&self) -> Result<(), SendError> {
-        let latency = if self.happens("sink message was delayed") { DELAY_MAX } else { LATENCY_MAX };
+        let latency = if self.happens("sink message was delayed") {
+            DELAY_MAX
+        } else {
+            LATENCY_MAX
+        };
         sleep(self.rng.up_to(latency)).await;
         if self.mode() == Mode::Down {
             self.recorder.reached("sink was unreachable");
@@ -120,9 +135,17 @@ impl Receiver {
             _ => StatusCode::OK,
         };
         let id = message.id.clone();
-        self.recorder.event(format_args!("sink event {id} for {key} from {sender}: {status}"));
+        self.recorder
+            .event(format_args!("sink event {id} for {key} from {sender}: {status}"));
         let body = serde_json::from_slice(&message.body).unwrap_or_default();
-        self.deliveries.lock().push(Delivery { sender: sender.to_owned(), region, id, key, body, status });
+        self.deliveries.lock().push(Delivery {
+            sender: sender.to_owned(),
+            region,
+            id,
+            key,
+            body,
+            status,
+        });
         status
     }
 }
@@ -134,10 +157,17 @@ struct Connector {
 }
 
 impl SinkConnector for Connector {
-    fn connect<'a>(&'a self, _: &'a SinkConfig, region: RegionId) -> BoxFuture<'a, Result<Box<dyn SinkConnection>, SendError>> {
+    fn connect<'a>(
+        &'a self,
+        _: &'a SinkConfig,
+        region: RegionId,
+    ) -> BoxFuture<'a, Result<Box<dyn SinkConnection>, SendError>> {
         Box::pin(async move {
             self.receiver.transmit().await?;
-            let connection: Box<dyn SinkConnection> = Box::new(Connection { connector: self.clone(), region });
+            let connection: Box<dyn SinkConnection> = Box::new(Connection {
+                connector: self.clone(),
+                region,
+            });
             Ok(connection)
         })
     }

@@ -75,7 +75,10 @@ struct Credentials {
 impl Credentials {
     fn parse(reply: &Reply) -> Option<Self> {
         let body = reply.json();
-        Some(Self { id: body["id"].as_str()?.to_owned(), secret: body["secret"].as_str()?.to_owned() })
+        Some(Self {
+            id: body["id"].as_str()?.to_owned(),
+            secret: body["secret"].as_str()?.to_owned(),
+        })
     }
 
     fn native_read(&self) -> Call {
@@ -83,12 +86,20 @@ impl Credentials {
     }
 
     fn s3_read(&self) -> Call {
-        let mut call = Call::get(format!("/{BUCKET}?list-type=2")).s3().timeout(PROBE_TIMEOUT);
+        let mut call = Call::get(format!("/{BUCKET}?list-type=2"))
+            .s3()
+            .timeout(PROBE_TIMEOUT);
         let mut headers = HeaderMap::new();
         headers.insert(header::HOST, HeaderValue::from_static("atoll"));
         // The s3s crate compares the date with the real clock. Only the signature depends on it.
         let now = SystemTime::now();
-        sigv4::sign(("GET", call.path.as_str()), &mut headers, (self.id.as_str(), self.secret.as_str()), sigv4::UNSIGNED, now);
+        sigv4::sign(
+            ("GET", call.path.as_str()),
+            &mut headers,
+            (self.id.as_str(), self.secret.as_str()),
+            sigv4::UNSIGNED,
+            now,
+        );
         headers.remove(header::HOST);
         for (name, value) in &headers {
             call = call.header(name.as_str(), value.to_str().unwrap_or_default());
@@ -98,14 +109,21 @@ impl Credentials {
 
     /// Checks that no node of `regions` contradicts `expected`.
     async fn check(&self, context: &Context, regions: &[RegionId], expected: Access) {
-        let call = if context.rng().percent(S3_PERCENT) { self.s3_read() } else { self.native_read() };
+        let call = if context.rng().percent(S3_PERCENT) {
+            self.s3_read()
+        } else {
+            self.native_read()
+        };
         let mut replies = Vec::new();
         for site in members(context, regions.to_vec()).await {
             replies.push(context.send(site, &call));
         }
         for reply in join_all(replies).await {
             if Access::of(&reply).is_some_and(|access| access != expected) {
-                context.violation(Property::Honesty, format!("access with key {} must be {expected:?}: {reply}", self.id));
+                context.violation(
+                    Property::Honesty,
+                    format!("access with key {} must be {expected:?}: {reply}", self.id),
+                );
             }
         }
     }
@@ -117,13 +135,19 @@ async fn confirmed_regions(context: &Context, change: &Reply) -> Vec<RegionId> {
         return Vec::new();
     };
     let id = change.json()["id"].clone();
-    let call = Call::get(KEYS).header("atoll-session", session).timeout(PROBE_TIMEOUT);
+    let call = Call::get(KEYS)
+        .header("atoll-session", session)
+        .timeout(PROBE_TIMEOUT);
     let mut regions = context.regions();
     for _ in 0..POLLS_MAX {
         let list = context.send(Target::Any, &call).await.json();
-        let key = list["keys"].as_array().and_then(|keys| keys.iter().find(|key| key["id"] == id));
+        let key = list["keys"]
+            .as_array()
+            .and_then(|keys| keys.iter().find(|key| key["id"] == id));
         if let Some(missing) = key.and_then(|key| key["unconfirmed"].as_array())
-            && missing.iter().all(|entry| entry["reached"].as_bool() == Some(false))
+            && missing
+                .iter()
+                .all(|entry| entry["reached"].as_bool() == Some(false))
         {
             regions.retain(|region| context.regions().contains(region));
             regions.retain(|region| missing.iter().all(|entry| entry["region"] != region.as_str()));
@@ -144,7 +168,9 @@ impl AccessKeys {
     /// Takes one key from its creation to its revocation.
     async fn cycle(&self, context: &Context) {
         let created = context.send(Target::Any, &creation()).await;
-        let Some(mut current) = Credentials::parse(&created) else { return };
+        let Some(mut current) = Credentials::parse(&created) else {
+            return;
+        };
         let regions = confirmed_regions(context, &created).await;
         current.check(context, &regions, Access::Granted).await;
 
@@ -153,19 +179,31 @@ impl AccessKeys {
         let rotated = context.send(Target::Any, &rotation).await;
         if let Some(next) = Credentials::parse(&rotated) {
             let regions = confirmed_regions(context, &rotated).await;
-            join(current.check(context, &regions, Access::Denied), next.check(context, &regions, Access::Granted)).await;
+            join(
+                current.check(context, &regions, Access::Denied),
+                next.check(context, &regions, Access::Granted),
+            )
+            .await;
             context.reached("access key rotated");
             current = next;
         }
 
         context.pause(PAUSE).await;
         let revocation = Call::post(format!("{KEYS}/{}/revoke", current.id));
-        let (revoked, raced) = join(context.send(Target::Any, &revocation), context.send(Target::Any, &rotation)).await;
+        let (revoked, raced) = join(
+            context.send(Target::Any, &revocation),
+            context.send(Target::Any, &rotation),
+        )
+        .await;
         let current = Credentials::parse(&raced).unwrap_or(current);
         let regions = confirmed_regions(context, &revoked).await;
         current.check(context, &regions, Access::Denied).await;
         if regions == context.regions() {
-            context.reached(if raced.is_success() { "access key revoked during a rotation" } else { "access key revoked" });
+            context.reached(if raced.is_success() {
+                "access key revoked during a rotation"
+            } else {
+                "access key revoked"
+            });
             self.revoked.lock().push(current);
         }
     }
@@ -180,7 +218,10 @@ impl Activity for AccessKeys {
     async fn prepare(&self, context: &Context) -> Result<(), String> {
         context.create(Container::namespace(NAMESPACE)).await?;
         // A placement would relay the signatures, which differ between runs, over the network.
-        let bucket = Container { is_exclusive: true, ..Container::bucket(BUCKET) };
+        let bucket = Container {
+            is_exclusive: true,
+            ..Container::bucket(BUCKET)
+        };
         context.create(bucket).await.map(drop)
     }
 
@@ -194,7 +235,9 @@ impl Activity for AccessKeys {
     async fn check(&self, context: &Context) -> Result<(), String> {
         let revoked = self.revoked.lock().clone();
         for credentials in revoked {
-            credentials.check(context, &context.regions(), Access::Denied).await;
+            credentials
+                .check(context, &context.regions(), Access::Denied)
+                .await;
         }
         Ok(())
     }
@@ -216,7 +259,10 @@ async fn check_survivor(context: &Context, region: RegionId, credentials: &Crede
         if access == Some(Access::Granted) {
             context.reached("access key accepted after a day of isolation");
         } else if access.is_some() || reply.text().contains("cannot verify the access key") {
-            context.violation(Property::Liveness, format!("the surviving region rejects a valid key: {reply}"));
+            context.violation(
+                Property::Liveness,
+                format!("the surviving region rejects a valid key: {reply}"),
+            );
         }
     }
 }
@@ -231,7 +277,11 @@ impl Activity for LongOutage {
     }
 
     async fn run(&self, context: &Context) -> Result<(), String> {
-        let credentials = self.credentials.lock().clone().ok_or("the new key has no secret")?;
+        let credentials = self
+            .credentials
+            .lock()
+            .clone()
+            .ok_or("the new key has no secret")?;
         context.pause(context.params().duration / 3).await;
         let survivor = context.random_region();
         let stop = move |world: &mut World| {
@@ -250,7 +300,9 @@ impl Activity for LongOutage {
             context.sleep(PAUSE).await;
             check_survivor(context, survivor, &credentials).await;
         }
-        context.world(move |world| stopped.into_iter().for_each(|site| world.release(site))).await;
+        context
+            .world(move |world| stopped.into_iter().for_each(|site| world.release(site)))
+            .await;
         Ok(())
     }
 }

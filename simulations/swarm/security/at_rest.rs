@@ -44,7 +44,9 @@ fn line(key: &KeyBytes) -> String {
 /// Adds a root key on one node, and removes the earlier keys once the node reports the new key.
 async fn rotate(context: &Context, site: Site) {
     let rng = context.rng();
-    let keys = context.world(move |world| Arc::clone(&world.machine(site).keys)).await;
+    let keys = context
+        .world(move |world| Arc::clone(&world.machine(site).keys))
+        .await;
     let key: KeyBytes = random();
     keys.install(ROOT_KEY, &format!("{}{}", line(&key), keys.read(ROOT_KEY)));
     let mut call = Call::post(REWRAP);
@@ -69,9 +71,16 @@ async fn rotate(context: &Context, site: Site) {
     let name = format!("file:{}", Cipher::new(&key).fingerprint());
     if state["root_key"] == name.as_str() {
         keys.install(ROOT_KEY, &line(&key));
-        context.reached(if crashes { "root key retired after a crash" } else { "root key retired" });
+        context.reached(if crashes {
+            "root key retired after a crash"
+        } else {
+            "root key retired"
+        });
     } else if !crashes {
-        context.violation(Property::Honesty, format!("the root key is not {name} after {reply}"));
+        context.violation(
+            Property::Honesty,
+            format!("the root key is not {name} after {reply}"),
+        );
     }
 }
 
@@ -85,7 +94,9 @@ async fn install_wrong_key(context: &Context, site: Site) {
         world.hold(site);
         Some(Arc::clone(&world.machine(site).keys))
     };
-    let Some(keys) = context.world(hold).await else { return };
+    let Some(keys) = context.world(hold).await else {
+        return;
+    };
     let original = keys.read(ROOT_KEY);
     keys.install(ROOT_KEY, &line(&random()));
     context.send(site, &Call::post(REWRAP)).await;
@@ -98,12 +109,17 @@ async fn install_wrong_key(context: &Context, site: Site) {
 async fn write_markers(context: &Context) -> Result<(), String> {
     let object = Key::object(BUCKET, "object").call(Method::PUT);
     let calls = [
-        Key::register(NAMESPACE, "register").call(Method::PUT).body(MARKER),
+        Key::register(NAMESPACE, "register")
+            .call(Method::PUT)
+            .body(MARKER),
         Call::put(format!("/v1/data/{NAMESPACE}/sets/set/{MARKER}")),
         Call::put(format!("/v1/data/{NAMESPACE}/sets/set/{MARKER}-removed")),
         Call::delete(format!("/v1/data/{NAMESPACE}/sets/set/{MARKER}-removed")),
         Call::put(format!("/v1/data/{NAMESPACE}/maps/map/{MARKER}")).json(&json!(MARKER)),
-        object.header("x-amz-meta-note", MARKER).header("x-amz-tagging", format!("note={MARKER}")).body(marked_value(context, MARKER)),
+        object
+            .header("x-amz-meta-note", MARKER)
+            .header("x-amz-tagging", format!("note={MARKER}"))
+            .body(marked_value(context, MARKER)),
     ];
     let region = context.random_region();
     for call in calls {
@@ -116,7 +132,10 @@ async fn write_markers(context: &Context) -> Result<(), String> {
 /// and keeps the order of the keys. The simulated disk itself holds the logical entries.
 fn check_stored_form(context: &Context, world: &World, site: Site) {
     let machine = world.machine(site);
-    let codec = Codec { dir: Path::new("simulated").into(), cipher: machine.keys.cipher() };
+    let codec = Codec {
+        dir: Path::new("simulated").into(),
+        cipher: machine.keys.cipher(),
+    };
     for disk in machine.disk.with_copies() {
         for family in Family::ALL {
             let place = format!("the family {} on {site}", family.name());
@@ -126,7 +145,10 @@ fn check_stored_form(context: &Context, world: &World, site: Site) {
                 check_hidden(context, MARKER, &stored, &place);
                 check_hidden(context, MARKER, &codec.encode_value(family, &key, &value), &place);
                 if previous.is_some_and(|previous| codec.compare(family, &previous, &stored).is_ge()) {
-                    context.violation(Property::Safety, format!("encryption reorders {key:?} in {place}"));
+                    context.violation(
+                        Property::Safety,
+                        format!("encryption reorders {key:?} in {place}"),
+                    );
                 }
                 previous = Some(stored);
             }
@@ -137,7 +159,11 @@ fn check_stored_form(context: &Context, world: &World, site: Site) {
 /// Checks that a node can unwrap its stored data key.
 async fn check_root_key(context: &Context, site: Site) -> Result<(), String> {
     let reply = context.send(site, &Call::post(REWRAP)).await.success()?;
-    if reply.json()["error"].is_null() { Ok(()) } else { Err(reply.to_string()) }
+    if reply.json()["error"].is_null() {
+        Ok(())
+    } else {
+        Err(reply.to_string())
+    }
 }
 
 struct AtRest;
@@ -174,10 +200,14 @@ impl Activity for AtRest {
         for site in members(context, context.regions()).await {
             context.eventually(|| check_root_key(context, site)).await?;
             let reporter = context.clone();
-            context.world(move |world| check_stored_form(&reporter, world, site)).await;
+            context
+                .world(move |world| check_stored_form(&reporter, world, site))
+                .await;
         }
         let reporter = context.clone();
-        context.world(move |world| check_hidden_externally(&reporter, world, MARKER)).await;
+        context
+            .world(move |world| check_hidden_externally(&reporter, world, MARKER))
+            .await;
         Ok(())
     }
 }

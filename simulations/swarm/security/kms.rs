@@ -37,7 +37,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn upload(object: &Key, kms_key: &str, value: Bytes) -> Call {
     let call = object.call(Method::PUT).header(HEADER, "aws:kms");
-    call.header(&format!("{HEADER}-aws-kms-key-id"), kms_key).body(value)
+    call.header(&format!("{HEADER}-aws-kms-key-id"), kms_key)
+        .body(value)
 }
 
 /// Sends a request to all nodes at once.
@@ -52,11 +53,18 @@ async fn probe(context: &Context, call: Call) -> Vec<Reply> {
 
 /// Checks that no node reads or writes with the key after `command` has succeeded.
 async fn check_blocked(context: &Context, object: &Key, command: &Reply) {
-    let write = upload(&Key::object(BUCKET, "blocked"), CYCLED, Bytes::from_static(MARKER.as_bytes()));
+    let write = upload(
+        &Key::object(BUCKET, "blocked"),
+        CYCLED,
+        Bytes::from_static(MARKER.as_bytes()),
+    );
     let call = context.rng().pick(&[object.call(Method::GET), write]).clone();
     for reply in probe(context, call).await {
         if reply.is_success() {
-            context.violation(Property::Honesty, format!("the KMS key is usable after {command}: {reply}"));
+            context.violation(
+                Property::Honesty,
+                format!("the KMS key is usable after {command}: {reply}"),
+            );
         }
     }
 }
@@ -65,15 +73,24 @@ async fn check_blocked(context: &Context, object: &Key, command: &Reply) {
 async fn check_usable(context: &Context, object: &Key, value: &Bytes, command: &Reply) {
     for reply in probe(context, object.call(Method::GET)).await {
         if reply.status() == Some(400) || (reply.is_success() && reply.body() != *value) {
-            context.violation(Property::Honesty, format!("the KMS key is unusable after {command}: {reply}"));
+            context.violation(
+                Property::Honesty,
+                format!("the KMS key is unusable after {command}: {reply}"),
+            );
         }
     }
 }
 
 /// Makes one attempt to destroy the key. A bucket with Object Lock causes a permanent conflict.
 async fn destroy(context: &Context) -> Result<Reply, String> {
-    let reply = context.send(Target::Any, &Call::delete(format!("{KEYS}/{CYCLED}"))).await;
-    if reply.status() == Some(409) { Ok(reply) } else { reply.success() }
+    let reply = context
+        .send(Target::Any, &Call::delete(format!("{KEYS}/{CYCLED}")))
+        .await;
+    if reply.status() == Some(409) {
+        Ok(reply)
+    } else {
+        reply.success()
+    }
 }
 
 struct KeyLifecycle;
@@ -87,14 +104,22 @@ impl Activity for KeyLifecycle {
             generation += 1;
             let object = Key::object(BUCKET, &format!("{CYCLED}-{generation}"));
             let value = marked_value(context, MARKER);
-            context.send_until_ok(Target::Any, &Call::put(path.as_str())).await?;
-            let written = context.send_until_ok(Target::Any, &upload(&object, CYCLED, value.clone())).await?;
+            context
+                .send_until_ok(Target::Any, &Call::put(path.as_str()))
+                .await?;
+            let written = context
+                .send_until_ok(Target::Any, &upload(&object, CYCLED, value.clone()))
+                .await?;
             check_usable(context, &object, &value, &written).await;
 
             context.pause(PAUSE).await;
-            let disabled = context.send_until_ok(Target::Any, &Call::post(format!("{path}/disable"))).await?;
+            let disabled = context
+                .send_until_ok(Target::Any, &Call::post(format!("{path}/disable")))
+                .await?;
             check_blocked(context, &object, &disabled).await;
-            let enabled = context.send_until_ok(Target::Any, &Call::post(format!("{path}/enable"))).await?;
+            let enabled = context
+                .send_until_ok(Target::Any, &Call::post(format!("{path}/enable")))
+                .await?;
             check_usable(context, &object, &value, &enabled).await;
             context.reached("KMS key disabled and enabled");
 
@@ -134,14 +159,20 @@ impl Activity for AuthKeyRotation {
         context.send(region, &Call::put(format!("{KEYS}/recent"))).await;
         let object = Key::object(BUCKET, "recent");
         let value = marked_value(context, MARKER);
-        let write = context.ledger().begin(&object, Some(value.clone()), region, Level::Local);
+        let write = context
+            .ledger()
+            .begin(&object, Some(value.clone()), region, Level::Local);
         let reply = context.send(region, &upload(&object, "recent", value)).await;
         context.ledger().finish(&write, reply.outcome());
 
-        let old = context.world(|world| world.machine(world.sites()[0]).keys.read(atoll_auth::FILE_NAME)).await;
+        let old = context
+            .world(|world| world.machine(world.sites()[0]).keys.read(atoll_auth::FILE_NAME))
+            .await;
         let new = auth_key_line(2);
         distribute(context, format!("{old}{new}")).await;
-        context.send_until_ok(Target::Any, &Call::post("/v1/cluster/kms/reseal")).await?;
+        context
+            .send_until_ok(Target::Any, &Call::post("/v1/cluster/kms/reseal"))
+            .await?;
         distribute(context, new).await;
         context.reached("auth.key replaced");
         Ok(())

@@ -27,7 +27,14 @@ fn install_everywhere(context: &Context, world: &World, name: &str, text: &str) 
 
 /// Returns the nodes that are members of `regions`.
 async fn members(context: &Context, regions: Vec<RegionId>) -> Vec<Site> {
-    context.world(move |world| regions.into_iter().flat_map(|region| world.members_of(region)).collect()).await
+    context
+        .world(move |world| {
+            regions
+                .into_iter()
+                .flat_map(|region| world.members_of(region))
+                .collect()
+        })
+        .await
 }
 
 /// Cuts the power of a running node, and boots the node again.
@@ -51,13 +58,21 @@ fn marked_value(context: &Context, marker: &str) -> Bytes {
 /// Reports a violation if the bytes that are stored at `place` contain `marker`.
 fn check_hidden(context: &Context, marker: &str, stored: &[u8], place: &str) {
     if stored.windows(marker.len()).any(|part| part == marker.as_bytes()) {
-        context.violation(Property::Safety, format!("{place} contains the plaintext {marker:?}"));
+        context.violation(
+            Property::Safety,
+            format!("{place} contains the plaintext {marker:?}"),
+        );
     }
 }
 
 /// Checks that no backup and no cold data contains `marker`.
 fn check_hidden_externally(context: &Context, world: &World, marker: &str) {
     for path in world.external().paths("") {
-        check_hidden(context, marker, &world.external().read(&path).unwrap_or_default(), &path);
+        check_hidden(
+            context,
+            marker,
+            &world.external().read(&path).unwrap_or_default(),
+            &path,
+        );
     }
 }

@@ -8,7 +8,9 @@ use atoll_runtime::env::store::Family;
 use axum::http::Method;
 
 use super::{auth_key_line, check_hidden, check_hidden_externally, install_everywhere, marked_value};
-use crate::swarm::{Activity, Call, Container, Context, Definition, Feature, Key, Kind, Level, Property, Target};
+use crate::swarm::{
+    Activity, Call, Container, Context, Definition, Feature, Key, Kind, Level, Property, Target,
+};
 use crate::world::World;
 
 pub const SSE: Definition = Definition {
@@ -34,8 +36,14 @@ struct CustomerKey {
     md5: &'static str,
 }
 
-const RIGHT_KEY: CustomerKey = CustomerKey { key: "YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWE=", md5: "Xsqb0+sHwAbNQ65I395/0w==" };
-const WRONG_KEY: CustomerKey = CustomerKey { key: "YmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmI=", md5: "i0+eoW3kvPW7/A/x6iN5NA==" };
+const RIGHT_KEY: CustomerKey = CustomerKey {
+    key: "YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWE=",
+    md5: "Xsqb0+sHwAbNQ65I395/0w==",
+};
+const WRONG_KEY: CustomerKey = CustomerKey {
+    key: "YmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmI=",
+    md5: "i0+eoW3kvPW7/A/x6iN5NA==",
+};
 
 impl CustomerKey {
     fn add_to(&self, call: Call) -> Call {
@@ -51,7 +59,10 @@ fn check_disks(context: &Context, world: &World) {
         for disk in world.machine(site).disk.with_copies() {
             let entries = Family::ALL.into_iter().flat_map(|family| disk.all(family));
             let values = entries.map(|(_, value)| value);
-            for stored in values.chain(disk.chunks().contents()).chain(disk.shards.contents()) {
+            for stored in values
+                .chain(disk.chunks().contents())
+                .chain(disk.shards.contents())
+            {
                 check_hidden(context, MARKER, &stored, site.as_str());
             }
         }
@@ -83,7 +94,9 @@ impl Activity for Sse {
              <SSEAlgorithm>{algorithm}</SSEAlgorithm>\
              </ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>"
         );
-        let call = Call::put(format!("/{}?encryption", container.name)).s3().body(document);
+        let call = Call::put(format!("/{}?encryption", container.name))
+            .s3()
+            .body(document);
         context.send_until_ok(Target::Any, &call).await.map(drop)
     }
 
@@ -100,14 +113,30 @@ impl Activity for Sse {
         while context.pause(PAUSE).await {
             let region = context.random_region();
             let prefix = *rng.pick(&[CUSTOMER, "managed"]);
-            let key = Key::object(BUCKET, &format!("{prefix}-{region}-{}", rng.below(KEYS_PER_REGION)));
+            let key = Key::object(
+                BUCKET,
+                &format!("{prefix}-{region}-{}", rng.below(KEYS_PER_REGION)),
+            );
             let level = *rng.pick(&[Level::Local, Level::Global]);
-            if context.write(region, &key, Some(marked_value(context, MARKER)), level).await.is_success() {
-                context.reached(if prefix == CUSTOMER { "SSE-C object written" } else { "SSE-KMS object written" });
+            if context
+                .write(region, &key, Some(marked_value(context, MARKER)), level)
+                .await
+                .is_success()
+            {
+                context.reached(if prefix == CUSTOMER {
+                    "SSE-C object written"
+                } else {
+                    "SSE-KMS object written"
+                });
             }
-            let reply = context.send(Target::Any, &WRONG_KEY.add_to(key.call(Method::GET))).await;
+            let reply = context
+                .send(Target::Any, &WRONG_KEY.add_to(key.call(Method::GET)))
+                .await;
             if reply.is_success() {
-                context.violation(Property::Safety, format!("a wrong customer key was accepted: {reply}"));
+                context.violation(
+                    Property::Safety,
+                    format!("a wrong customer key was accepted: {reply}"),
+                );
             }
         }
         Ok(())

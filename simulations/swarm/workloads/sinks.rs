@@ -15,7 +15,9 @@ use futures_util::future::join3;
 use serde_json::Value;
 
 use crate::runner::settings::Settings;
-use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Kind, Level, Outcome, Plan, Property, Target};
+use crate::swarm::{
+    Activity, Call, Container, Context, Definition, Key, Kind, Level, Outcome, Plan, Property, Target,
+};
 use crate::world::clone::CLONE;
 use crate::world::receiver::{Delivery, Mode, POISON, Receiver};
 
@@ -43,7 +45,11 @@ fn delivers_in_every_region(plan: &Plan) -> bool {
 }
 
 fn configure(plan: &Plan, settings: &mut Settings) {
-    let delivery = if delivers_in_every_region(plan) { "every_region" } else { "origin" };
+    let delivery = if delivers_in_every_region(plan) {
+        "every_region"
+    } else {
+        "origin"
+    };
     settings.append(&format!(
         "[[sink]]\nname = 'events'\nurl = 'http://receiver/'\nnamespaces = ['{NAMESPACE}']\n\
          max_attempts = 2\ndelivery = '{delivery}'"
@@ -67,8 +73,15 @@ impl Event {
         let body = delivery.body.clone();
         let record = &body["Records"][0];
         if record.is_null() {
-            let value = body["value_base64"].as_str().and_then(|value| BASE64.decode(value.as_bytes()).ok());
-            return Self { delivery, origin: text(&body["region"]), timestamp: text(&body["hlc"]), size: value.map(|value| value.len()) };
+            let value = body["value_base64"]
+                .as_str()
+                .and_then(|value| BASE64.decode(value.as_bytes()).ok());
+            return Self {
+                delivery,
+                origin: text(&body["region"]),
+                timestamp: text(&body["hlc"]),
+                size: value.map(|value| value.len()),
+            };
         }
         let object = &record["s3"]["object"];
         Self {
@@ -83,11 +96,16 @@ impl Event {
 /// Returns the events that the cluster under test has sent.
 fn events(receiver: &Receiver) -> Vec<Event> {
     let deliveries = receiver.deliveries().into_iter();
-    deliveries.filter(|delivery| delivery.sender != CLONE).map(Event::parse).collect()
+    deliveries
+        .filter(|delivery| delivery.sender != CLONE)
+        .map(Event::parse)
+        .collect()
 }
 
 async fn receiver(context: &Context) -> Arc<Receiver> {
-    context.world(|world| Arc::clone(&world.machine(world.sites()[0]).receiver)).await
+    context
+        .world(|world| Arc::clone(&world.machine(world.sites()[0]).receiver))
+        .await
 }
 
 async fn write(context: &Context) {
@@ -97,7 +115,9 @@ async fn write(context: &Context) {
         count += 1;
         let region = context.random_region();
         let name = format!("{region}-{}", rng.pick(&["a", "a", "b", POISON]));
-        let key = rng.pick(&[Key::register(NAMESPACE, &name), Key::object(BUCKET, &name)]).clone();
+        let key = rng
+            .pick(&[Key::register(NAMESPACE, &name), Key::object(BUCKET, &name)])
+            .clone();
         let mut size = count;
         if key.kind == Kind::Bucket && rng.percent(CHUNKED_PERCENT) {
             size += OBJECT_INLINE_BYTES_MAX;
@@ -110,7 +130,13 @@ async fn write(context: &Context) {
 async fn disturb(context: &Context) {
     let receiver = receiver(context).await;
     while context.pause(EPISODE).await {
-        receiver.set_mode(*context.rng().pick(&[Mode::Healthy, Mode::Flaky, Mode::Flaky, Mode::Paused, Mode::Down]));
+        receiver.set_mode(*context.rng().pick(&[
+            Mode::Healthy,
+            Mode::Flaky,
+            Mode::Flaky,
+            Mode::Paused,
+            Mode::Down,
+        ]));
     }
     receiver.set_mode(Mode::Healthy);
 }
@@ -144,7 +170,12 @@ async fn replay_periodically(context: &Context) {
 
 /// Checks that the receiver has accepted an event for every acknowledged write of `key`. If `region`
 /// is set, only the deliveries of that region count.
-fn check_delivered(context: &Context, events: &[Event], key: &Key, region: Option<RegionId>) -> Result<(), String> {
+fn check_delivered(
+    context: &Context,
+    events: &[Event],
+    key: &Key,
+    region: Option<RegionId>,
+) -> Result<(), String> {
     let name = key.to_string();
     // A replayed event has the current value, so the first attempt identifies the write.
     let mut sizes = BTreeMap::new();
@@ -174,7 +205,10 @@ fn check_delivered(context: &Context, events: &[Event], key: &Key, region: Optio
             })?;
             unmatched.swap_remove(index);
         } else if write.outcome == Outcome::Rejected && size.is_some() && found.is_some() {
-            context.violation(Property::Honesty, format!("the sink received an event of {key} for {write}"));
+            context.violation(
+                Property::Honesty,
+                format!("the sink received an event of {key} for {write}"),
+            );
         }
         exists = is_acknowledged && size.is_some();
     }
@@ -182,18 +216,31 @@ fn check_delivered(context: &Context, events: &[Event], key: &Key, region: Optio
 }
 
 /// Replays the dead letters of a container, and checks that none of its events is missing.
-async fn check_container(context: &Context, receiver: &Receiver, container: &Container) -> Result<(), String> {
+async fn check_container(
+    context: &Context,
+    receiver: &Receiver,
+    container: &Container,
+) -> Result<(), String> {
     let remaining = replay(context, container).await?;
     let events = events(receiver);
     let mut regions = vec![None];
     if delivers_in_every_region(context.plan()) && container.placement.is_none() {
         // A region that has joined later does not deliver earlier events.
-        let initial = (0..context.plan().shape.regions).map(|number| context.params().region_name(number as usize));
+        let initial =
+            (0..context.plan().shape.regions).map(|number| context.params().region_name(number as usize));
         let initial: Vec<String> = initial.collect();
         let live = context.regions().into_iter();
-        regions = live.filter(|region| initial.contains(&region.to_string())).map(Some).collect();
+        regions = live
+            .filter(|region| initial.contains(&region.to_string()))
+            .map(Some)
+            .collect();
     }
-    for key in context.ledger().keys().iter().filter(|key| key.container == container.name) {
+    for key in context
+        .ledger()
+        .keys()
+        .iter()
+        .filter(|key| key.container == container.name)
+    {
         for region in &regions {
             check_delivered(context, &events, key, *region)
                 .map_err(|detail| format!("{detail}, with the dead letters {remaining:?}"))?;
@@ -209,10 +256,20 @@ fn check_order(context: &Context, events: &[Event]) -> Result<(), String> {
     let mut settled = BTreeSet::new();
     let mut newest = BTreeMap::new();
     for event in events {
-        let Delivery { id, key, region, sender, status, .. } = &event.delivery;
+        let Delivery {
+            id,
+            key,
+            region,
+            sender,
+            status,
+            ..
+        } = &event.delivery;
         let first = *first_attempts.entry(id.as_str()).or_insert(event);
         if first.delivery.key != *key || first.timestamp != event.timestamp {
-            return Err(format!("{:?} reuses the ID of {:?}", event.delivery, first.delivery));
+            return Err(format!(
+                "{:?} reuses the ID of {:?}",
+                event.delivery, first.delivery
+            ));
         }
         if first.delivery.region == *region && first.delivery.sender != *sender {
             context.reached("another node of the region repeated an event");
@@ -223,7 +280,10 @@ fn check_order(context: &Context, events: &[Event]) -> Result<(), String> {
         if let Some(previous) = newest.insert((region, key, &event.origin), event)
             && previous.timestamp > event.timestamp
         {
-            return Err(format!("event {} of {key} from {region} overtook {id}", previous.delivery.id));
+            return Err(format!(
+                "event {} of {key} from {region} overtook {id}",
+                previous.delivery.id
+            ));
         }
         if *status != StatusCode::TOO_MANY_REQUESTS {
             settled.insert((region, id));
@@ -243,7 +303,9 @@ impl Activity for Sinks {
 
     async fn after_create(&self, context: &Context, container: &Container) -> Result<(), String> {
         if container.kind == Kind::Bucket {
-            let call = Call::put(format!("/{}?notification", container.name)).s3().body(RULE);
+            let call = Call::put(format!("/{}?notification", container.name))
+                .s3()
+                .body(RULE);
             context.send_until_ok(Target::Any, &call).await?;
         }
         Ok(())
@@ -258,7 +320,9 @@ impl Activity for Sinks {
         let receiver = receiver(context).await;
         receiver.set_mode(Mode::Repaired);
         for container in containers(context) {
-            context.eventually(|| check_container(context, &receiver, &container)).await?;
+            context
+                .eventually(|| check_container(context, &receiver, &container))
+                .await?;
         }
         if let Err(detail) = check_order(context, &events(&receiver)) {
             context.violation(Property::Safety, detail);

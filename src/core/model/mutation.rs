@@ -233,10 +233,14 @@ pub enum Mutation {
     SkipKmsConfirmation,
     /// Resealing leaves the KMS keys encrypted with the previous version of `auth.key`.
     ResealWithoutWrite,
+    /// Resealing succeeds without the KMS keys that other regions have not replicated yet.
+    ResealOnlyLocalKeys,
     /// A change to an access key counts as confirmed by regions that have not received it.
     ConfirmAccessKeyEarly,
     /// The previous secret of a rotated access key never expires.
     KeepRotatedSecret,
+    /// A rotation without an overlap expires the previous secret by the clock of one node.
+    ExpireSecretByLocalClock,
     /// A region rejects all access keys after a day without contact with other regions.
     RejectKeysWhenIsolated,
     /// A node writes and deletes cold data without proving that its cluster owns the store.

@@ -26,6 +26,7 @@ use atoll_core::model::security::{
     AccessKeyId, AccessKeyRecord, Grant, KeySecret, LimitLocked, RateLimit, Revocation, RevocationScope,
     Role, SessionSelector,
 };
+use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::{Clock as _, ClusterClock};
@@ -205,7 +206,13 @@ impl AccessKeyAdmin {
         let auth_key = self.auth_key()?;
         let (mut key, row) = self.read_active(admin, id).await?;
         let secret = new_secret();
-        let until = self.clock.now().plus(overlap);
+        // Without an overlap, the previous secret must also be invalid on nodes whose clocks are behind.
+        let mut until = if overlap.is_zero() {
+            WallTime::default()
+        } else {
+            self.clock.now().plus(overlap)
+        };
+        inject_bug!(ExpireSecretByLocalClock, until = self.clock.now().plus(overlap));
         key.rotate(auth_key.seal(id, &secret), until);
         self.write(id, &key, &row).await?;
         Ok(self.key_change_result(id, &key, Some(secret)))

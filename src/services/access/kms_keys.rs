@@ -293,17 +293,21 @@ impl KmsKeys {
         name: KmsKeyName,
         admission: &Admission,
     ) -> Result<Vec<StoredKey>, RequestError> {
-        // The barrier covers all partitions, so its namespace is arbitrary.
-        let namespace = Namespace::from_stored("kms-keys").expect("the name is valid");
-        let subrequests = self.executor.subrequests(admission);
-        let regions = &self.regions;
-        Box::pin(regions.catch_up_with_all_regions(&namespace, STEP_TIMEOUT, subrequests)).await?;
+        self.catch_up_with_all_regions(admission).await?;
         let keys = self.current(tenant, Some(name)).await?;
         if keys.is_empty() {
             return Err(not_found(name));
         }
         Box::pin(self.executor.placements.check_no_object_lock(tenant)).await?;
         Ok(keys)
+    }
+
+    async fn catch_up_with_all_regions(&self, admission: &Admission) -> Result<(), RequestError> {
+        // The barrier covers all partitions, so its namespace is arbitrary.
+        let namespace = Namespace::from_stored("kms-keys").expect("the name is valid");
+        let subrequests = self.executor.subrequests(admission);
+        let regions = &self.regions;
+        Box::pin(regions.catch_up_with_all_regions(&namespace, STEP_TIMEOUT, subrequests)).await
     }
 
     /// Starts the worker that reports unreadable keys. Such keys do not prevent a start, because
@@ -358,8 +362,32 @@ impl KmsKeys {
     }
 
     /// Encrypts the keys of all tenants with the newest version of `auth.key`, and returns their
-    /// number.
+    /// number. After a success, no region needs an earlier version.
+    ///
+    /// # Errors
+    /// Fails if a region is unreachable. The keys that this region has are still resealed.
     pub async fn reseal(&self, admission: &Admission) -> Result<usize, RequestError> {
+        let caught_up = self.catch_up_with_all_regions(admission).await;
+        let count = Box::pin(self.reseal_local_keys(admission)).await?;
+        inject_bug!(ResealOnlyLocalKeys, return Ok(count));
+        let incomplete = |regions: &str| RequestError::Unavailable {
+            reason: format!(
+                "{count} KMS keys were resealed, but {regions} may still need the previous version of \
+                 auth.key: keep that version, and repeat the request when all regions are reachable"
+            ),
+            outcome_unknown: true,
+        };
+        caught_up.map_err(|_| incomplete("another region"))?;
+        let confirming = self
+            .confirmations
+            .confirm_settings(Instant::now() + STEP_TIMEOUT, admission);
+        Box::pin(confirming)
+            .await
+            .map_err(|regions| incomplete(&regions))?;
+        Ok(count)
+    }
+
+    async fn reseal_local_keys(&self, admission: &Admission) -> Result<usize, RequestError> {
         let auth_key = self.auth_key()?;
         let mut count = 0;
         step(self.settings_store.catch_up()).await?;

@@ -48,6 +48,7 @@ features! {
     LostColdObject => super::drills::lost_data::LOST_COLD_OBJECT,
     LostCatalog => super::drills::lost_data::LOST_CATALOG,
     LongOutage => super::drills::lost_data::LONG_OUTAGE,
+    Clones => super::operator::clones::CLONES,
     FullObjectDisk => super::drills::reports::FULL_OBJECT_DISK,
     ReclaimableSpace => super::drills::reports::RECLAIMABLE_SPACE,
     StuckWorker => super::drills::reports::STUCK_WORKER,
@@ -78,6 +79,7 @@ features! {
     AuthKeyRotation => super::security::kms::AUTH_KEY_ROTATION,
     AccessKeys => super::security::access_keys::ACCESS_KEYS,
     LongOutage => super::security::access_keys::LONG_OUTAGE,
+    Clones => super::operator::clones::CLONES,
 
     // Clocks.
     ClockJumps => faults::clocks::CLOCK_JUMPS,

@@ -55,6 +55,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::ExpireSecretByLocalClock => only(2, 1, &[Feature::AccessKeys, Feature::ClockJumps]),
         Mutation::KeepRotatedSecret => only(1, 1, &[Feature::AccessKeys]),
         Mutation::RejectKeysWhenIsolated => only(2, 1, &[Feature::LongOutage]),
+        Mutation::SkipColdOwnership | Mutation::TrustCopiedIdentity => only(1, 1, &[Feature::Clones]),
 
         // Basic workloads and clocks.
         Mutation::ForgetReferences => only(1, 1, &[Feature::Objects]),

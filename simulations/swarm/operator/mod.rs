@@ -1,5 +1,6 @@
 //! Administrative procedures, which use the same API as the CLI.
 
+pub mod clones;
 pub mod coding;
 pub mod configuration;
 mod endpoint;

@@ -48,7 +48,6 @@ features! {
     LostColdObject => super::drills::lost_data::LOST_COLD_OBJECT,
     LostCatalog => super::drills::lost_data::LOST_CATALOG,
     LongOutage => super::drills::lost_data::LONG_OUTAGE,
-    Clones => super::operator::clones::CLONES,
     FullObjectDisk => super::drills::reports::FULL_OBJECT_DISK,
     ReclaimableSpace => super::drills::reports::RECLAIMABLE_SPACE,
     StuckWorker => super::drills::reports::STUCK_WORKER,
@@ -78,7 +77,7 @@ features! {
     KmsKeys => super::security::kms::KMS_KEYS,
     AuthKeyRotation => super::security::kms::AUTH_KEY_ROTATION,
     AccessKeys => super::security::access_keys::ACCESS_KEYS,
-    LongOutage => super::security::access_keys::LONG_OUTAGE,
+    RegionOutage => super::security::access_keys::REGION_OUTAGE,
     Clones => super::operator::clones::CLONES,
 
     // Clocks.

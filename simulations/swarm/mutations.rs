@@ -54,7 +54,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::ResealOnlyLocalKeys => only(3, 1, &[Feature::AuthKeyRotation, Feature::Partitions]),
         Mutation::ExpireSecretByLocalClock => only(2, 1, &[Feature::AccessKeys, Feature::ClockJumps]),
         Mutation::KeepRotatedSecret => only(1, 1, &[Feature::AccessKeys]),
-        Mutation::RejectKeysWhenIsolated => only(2, 1, &[Feature::LongOutage]),
+        Mutation::RejectKeysWhenIsolated => only(2, 1, &[Feature::RegionOutage]),
         Mutation::SkipColdOwnership | Mutation::TrustCopiedIdentity => only(1, 1, &[Feature::Clones]),
 
         // Basic workloads and clocks.

@@ -20,11 +20,11 @@ pub const ACCESS_KEYS: Definition = Definition {
     ..Definition::DEFAULT
 };
 
-pub const LONG_OUTAGE: Definition = Definition {
+pub const REGION_OUTAGE: Definition = Definition {
     percent: 6,
     fits: |shape| shape.regions > 1,
     requires: &[Feature::AccessKeys],
-    activity: Some(|_| Arc::new(LongOutage::default())),
+    activity: Some(|_| Arc::new(RegionOutage::default())),
     ..Definition::DEFAULT
 };
 
@@ -244,7 +244,7 @@ impl Activity for AccessKeys {
 }
 
 #[derive(Default)]
-struct LongOutage {
+struct RegionOutage {
     credentials: Mutex<Option<Credentials>>,
 }
 
@@ -268,7 +268,7 @@ async fn check_survivor(context: &Context, region: RegionId, credentials: &Crede
 }
 
 #[async_trait]
-impl Activity for LongOutage {
+impl Activity for RegionOutage {
     async fn prepare(&self, context: &Context) -> Result<(), String> {
         let created = context.send_until_ok(Target::Any, &creation()).await?;
         confirmed_regions(context, &created).await;

@@ -69,6 +69,12 @@ features! {
     MoveHomes => super::operator::routing::MOVE_HOMES,
 
     // Deletion.
+    Erasures => workloads::deletion::erasures::ERASURES,
+    Drops => workloads::deletion::drops::DROPS,
+    Lifecycle => workloads::deletion::expiration::LIFECYCLE,
+    Ttls => workloads::deletion::expiration::TTLS,
+    Multipart => workloads::deletion::multipart::MULTIPART,
+    Versions => workloads::deletion::versions::VERSIONS,
 
     // Sinks, encryption and authentication.
     Sinks => workloads::sinks::SINKS,

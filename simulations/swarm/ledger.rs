@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
+use super::expectations::Expectations;
 use super::{Call, Context, Kind, Property};
 use crate::evidence::Moment;
 use crate::world::time;
@@ -122,6 +123,7 @@ pub struct WriteId {
 /// The writes of all activities.
 #[derive(Default)]
 pub struct Ledger {
+    pub(super) expectations: Expectations,
     writes: Mutex<BTreeMap<Key, Vec<Write>>>,
     placed: Mutex<BTreeSet<String>>,
     outside: Mutex<BTreeSet<RegionId>>,
@@ -179,6 +181,7 @@ impl Ledger {
     /// Allows the loss of the acknowledged writes that match, for example the unreplicated local
     /// writes of a destroyed region. Their outcome becomes unknown.
     pub fn excuse(&self, may_be_lost: impl Fn(&Key, &Write) -> bool) {
+        self.expectations.excuse(&may_be_lost);
         for (key, writes) in self.writes.lock().iter_mut() {
             for write in writes {
                 if write.outcome == Outcome::Acknowledged && may_be_lost(key, write) {
@@ -255,6 +258,7 @@ pub async fn verify(context: &Context) {
         }
         join_all(reads).await;
     }
+    context.ledger().expectations.verify(context).await;
 }
 
 async fn verify_key(context: &Context, key: &Key) {

@@ -9,6 +9,7 @@ mod containers;
 mod context;
 mod drills;
 pub mod driver;
+mod expectations;
 mod faults;
 mod feature;
 mod http;

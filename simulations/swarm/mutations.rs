@@ -40,6 +40,15 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::EvictWithoutPlacementSurvey => only(3, 1, &[Feature::EvictRegions, Feature::Placements]),
 
         // Deletion.
+        Mutation::ErasureSkipsChunks | Mutation::ErasureSkipsCompaction => only(1, 1, &[Feature::Erasures]),
+        Mutation::ErasureSkipsLogs | Mutation::EraseLaterWrites => only(2, 1, &[Feature::Erasures]),
+        Mutation::KeepDroppedRows | Mutation::ReadDroppedGeneration => only(1, 1, &[Feature::Drops]),
+        Mutation::CheckEmptyOnce => only(2, 1, &[Feature::Drops]),
+        Mutation::ExpireByLocalClock => only(1, 1, &[Feature::Lifecycle, Feature::ClockJumps]),
+        Mutation::NoncurrentSinceCreation => only(1, 1, &[Feature::Lifecycle]),
+        Mutation::PurgeByLocalClock => only(1, 1, &[Feature::Ttls, Feature::ClockJumps]),
+        Mutation::FinishUploadTwice | Mutation::ForgetCompletion => only(2, 1, &[Feature::Multipart]),
+        Mutation::ForgetOlderVersions | Mutation::LastVersionIsCurrent => only(2, 1, &[Feature::Versions]),
 
         // Sinks, encryption and authentication.
         Mutation::SinkSkipsUndelivered => only(1, 1, &[Feature::Sinks, Feature::Crashes]),

@@ -34,6 +34,7 @@ impl ChunkStore for SimChunks {
     async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
         self.disk.sync_file().await;
         let id = self.memory.put(chunk.clone()).await?;
+        self.disk.remnants.lock().on_chunk_written(chunk.bytes());
         self.disk
             .recorder
             .on_chunk_stored(self.disk.site.region, chunk.bytes());
@@ -80,6 +81,7 @@ impl ChunkStore for SimChunks {
     }
 
     async fn shred(&self) -> Result<(), ChunkError> {
+        self.disk.remnants.lock().shred_segments(&self.disk.chunks());
         self.memory.shred().await
     }
 

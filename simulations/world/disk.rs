@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum, encode_sum};
+use atoll_core::format::keys::{KeyRange, RowKey};
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::Key;
 use atoll_core::model::partitions::{DigestSum, RowHasher, hashed_part};
@@ -18,6 +18,7 @@ use atoll_storage::{ChunkMemory, FailedWrite, MemoryShards, MemoryStore};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::canaries::Remnants;
 use super::placement::PlacementDirectory;
 use super::raft_state::RaftAudit;
 use super::recorder::{Events, Recorder};
@@ -68,10 +69,11 @@ struct State {
 
 /// A node's disk, which persists across restarts.
 pub struct SimDisk {
-    pub(super) site: Site,
+    pub site: Site,
     memory: MemoryStore,
     chunks: Arc<ChunkMemory>,
     pub shards: Arc<MemoryShards>,
+    pub remnants: Mutex<Remnants>,
     state: Mutex<State>,
     pub(super) placements: Mutex<PlacementDirectory>,
     pub(super) rng: Rng,
@@ -107,6 +109,7 @@ impl SimDisk {
             memory: MemoryStore::new(),
             chunks: Arc::default(),
             shards: Arc::new(MemoryShards::with_latency(speed.write + speed.sync)),
+            remnants: Mutex::default(),
             state: Mutex::default(),
             placements: Mutex::default(),
             rng,
@@ -198,6 +201,7 @@ impl SimDisk {
             .memory
             .write(std::slice::from_ref(&image.store), Durability::Synced);
         restored.expect("a new disk has no faults");
+        self.remnants.lock().on_restored(&image.store);
         for (copy, image) in &image.copies {
             self.create_copy(*copy).restore(image);
         }
@@ -414,6 +418,7 @@ impl SimDisk {
         let (Some(sets), Some(draw)) = (unsynced, draw) else {
             return CrashedWrite::None;
         };
+        self.remnants.lock().on_written(&sets);
         match draw {
             0 => CrashedWrite::Lost,
             1 => CrashedWrite::Torn,
@@ -523,6 +528,7 @@ impl Store for SimDisk {
         }
         let changed = self.filter_stray_deletes(sets);
         let written = changed.as_ref().map_or(sets, std::slice::from_ref);
+        self.remnants.lock().on_written(written);
         let result = self.memory.write(written, durability);
         // A write may have reopened the store first.
         self.record_reopen();
@@ -551,6 +557,11 @@ impl Store for SimDisk {
             Err(_) => {}
         }
         result
+    }
+
+    fn shred(&self, rows: &KeyRange) -> Result<(), StoreError> {
+        self.remnants.lock().shred_entries(self, rows);
+        Ok(())
     }
 
     fn check_writable(&self, bytes: u64) -> Result<(), StoreError> {

@@ -7,6 +7,7 @@
 //! jumps from timer to timer.
 
 mod boot;
+pub mod canaries;
 mod chunks;
 pub mod clone;
 mod committer;

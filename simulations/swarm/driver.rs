@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::backups::recovery;
 use super::context::RunState;
 use super::properties::liveness;
 use super::{Activity, Context, Plan, Property, ledger, losses};
@@ -14,7 +15,7 @@ use crate::faults::activities;
 use crate::faults::chaos::Chaos;
 use crate::monitors::{groups, health};
 use crate::runner::params::RunParams;
-use crate::runner::run::{check_converged, check_leaders};
+use crate::runner::run::{check_converged, check_leaders, network_paths};
 use crate::world::World;
 
 /// Interval between convergence checks.
@@ -67,9 +68,12 @@ pub fn run(plan: &Plan, params: &RunParams, world: &mut World, chaos: &mut Chaos
         running: Arc::default(),
         monitored_at: Moment::default(),
     };
-    // The recorder has the violation.
-    let _ = driver.run_phases(params);
-    let ledger = driver.context.ledger();
+    let context = driver.context.clone();
+    // The recorder has any violation.
+    if driver.run_phases(params).is_ok() && recovery::is_planned(plan) {
+        let _ = driver.recover_lost_cluster();
+    }
+    let ledger = context.ledger();
     ledger.keys().iter().map(|key| ledger.history(key).len()).sum()
 }
 
@@ -82,13 +86,7 @@ impl Driver<'_> {
         }
 
         self.start(Phase::Run);
-        let heals = self.world.now() + params.duration;
-        while self.world.now() < heals {
-            self.chaos.act(self.world);
-            self.step()?;
-        }
-        self.chaos.heal(self.world);
-        self.context.state.faults.close();
+        self.inject_faults(params)?;
         self.join()?;
 
         if !losses::has_excess(&self.context) {
@@ -114,6 +112,38 @@ impl Driver<'_> {
             async move { liveness::check_cleanup(&context).await },
         )?;
         self.wait_for_redundancy()?;
+        self.verify()
+    }
+
+    /// Injects faults for the duration of the run, and then heals them.
+    fn inject_faults(&mut self, params: &RunParams) -> Result<(), Violated> {
+        let heals = self.world.now() + params.duration;
+        while self.world.now() < heals {
+            self.chaos.act(self.world);
+            self.step()?;
+        }
+        self.chaos.heal(self.world);
+        self.context.state.faults.close();
+        Ok(())
+    }
+
+    /// Destroys the cluster, restores its backups into a new cluster, and verifies the new cluster.
+    fn recover_lost_cluster(&mut self) -> Result<(), Violated> {
+        let lost = self.context.clone();
+        self.run_alone(lost.clone(), recovery::archive(lost.clone()))?;
+        let params = recovery::replace_cluster(&lost, self.world);
+        let state = Arc::new(RunState::new(lost.plan(), &params, self.world));
+        *self.chaos = Chaos::new(&params, network_paths(&params));
+        self.activities.clear();
+        self.context = Context::new("full-restore", &state, self.world);
+        let context = self.context.clone();
+        self.spawn(context.name, async move {
+            if let Err(detail) = Box::pin(recovery::restore(lost, context.clone())).await {
+                context.violation(Property::Liveness, detail);
+            }
+        });
+        self.inject_faults(&params)?;
+        self.join()?;
         self.verify()
     }
 

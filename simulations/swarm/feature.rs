@@ -54,6 +54,13 @@ features! {
     LostManifest => super::drills::lost_data::LOST_MANIFEST,
 
     // Backups.
+    Backups => super::backups::BACKUPS,
+    PlacementBackups => super::backups::PLACEMENT_BACKUPS,
+    BackupDamage => super::backups::BACKUP_DAMAGE,
+    BackupDuringOutage => super::backups::BACKUP_DURING_OUTAGE,
+    RestoreLostObjects => super::backups::RESTORE_LOST_OBJECTS,
+    FullRestore => super::backups::FULL_RESTORE,
+    ExternalFaults => faults::external::EXTERNAL_FAULTS,
 
     // Node and region procedures.
 

@@ -5,6 +5,7 @@
 //! cluster through a [`Context`] and records its writes in the [ledger].
 
 mod activity;
+mod backups;
 mod containers;
 mod context;
 mod drills;

@@ -27,6 +27,17 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::SkipRepacking => only(1, 1, &[Feature::MassDeletes]),
 
         // Backups.
+        Mutation::OverwriteBackupManifest => only(1, 1, &[Feature::Backups, Feature::ExternalFaults]),
+        Mutation::RestoreTrustsMetadata => only(1, 1, &[Feature::RestoreLostObjects]),
+        Mutation::RestoreCutByWallClock | Mutation::PruneByLocalClock => {
+            only(1, 1, &[Feature::Backups, Feature::ClockJumps])
+        }
+        Mutation::ReuseDamagedBackupChunks => only(1, 1, &[Feature::Backups, Feature::BackupDamage]),
+        Mutation::OpenUnrestoredPlacement => only(1, 1, &[Feature::PlacementBackups, Feature::FullRestore]),
+        Mutation::RestorePointsNeedAllRegions => only(2, 1, &[Feature::BackupDuringOutage]),
+        Mutation::RestoreReplacesNewerRows | Mutation::RestoreOmitsSetting | Mutation::PruneChunksOfLog => {
+            only(1, 1, &[Feature::Backups])
+        }
 
         // Node and region procedures.
 

@@ -115,6 +115,18 @@ impl World {
     pub fn new(params: &RunParams, paths: &Paths, events: Events) -> Self {
         time::reset();
         let recorder = Recorder::new(events);
+        let external = ExternalStore::new(params.seed, recorder.clone());
+        Self::build(params, paths, &recorder, external)
+    }
+
+    /// Destroys all machines and clients, and creates the machines for `params` without booting them.
+    /// The time, the trace and the external store continue.
+    pub fn replace_machines(&mut self, params: &RunParams, paths: &Paths) {
+        *self = Self::build(params, paths, self.recorder(), self.external.clone());
+        self.recorder().start_new_cluster();
+    }
+
+    fn build(params: &RunParams, paths: &Paths, recorder: &Recorder, external: ExternalStore) -> Self {
         let seed = params.seed;
         let cluster = Arc::new(params.cluster(&params.initial_nodes()));
         let rng = Rng::new(seed, "network");
@@ -129,7 +141,6 @@ impl World {
         };
         let regions = machines.region_ids().filter(|_| params.has_packs);
         let cold: BTreeMap<_, _> = regions.map(|region| (region, Arc::default())).collect();
-        let external = ExternalStore::new(seed, recorder.clone());
         let receiver = Arc::new(Receiver::new(seed, recorder.clone()));
         let node = |site: Site| {
             let rng = Rng::new(seed, &format!("disk of {site}"));
@@ -177,7 +188,7 @@ impl World {
         let clients_anchor = process::anchor_of(&clients);
         Self {
             tick: params.tick,
-            now: Moment::default(),
+            now: time::now(),
             nodes,
             cloned: None,
             clients,

@@ -629,6 +629,17 @@ impl Recorder {
         state.evidence.closed_timestamps.push(closed);
     }
 
+    /// Discards the evidence about a cluster that has been replaced.
+    pub fn start_new_cluster(&self) {
+        self.event("all machines were replaced");
+        let mut state = self.state.lock();
+        let previous = std::mem::take(&mut *state);
+        state.hasher = previous.hasher;
+        state.trace = previous.trace;
+        state.situations = previous.situations;
+        state.violations = previous.violations;
+    }
+
     /// Returns the recorded data and resets the recorder.
     pub fn finish(&self) -> Record {
         let mut state = std::mem::take(&mut *self.state.lock());

@@ -2,4 +2,5 @@
 
 pub mod bit_rot;
 pub mod clocks;
+pub mod external;
 pub mod transient;

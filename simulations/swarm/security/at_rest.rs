@@ -26,7 +26,7 @@ pub const ENCRYPTION: Definition = Definition {
     ..Definition::DEFAULT
 };
 
-const ROOT_KEY: &str = "root.key";
+pub const ROOT_KEY: &str = "root.key";
 const STATUS: &str = "/v1/cluster/encryption";
 const REWRAP: &str = "/v1/cluster/encryption/rewrap";
 const NAMESPACE: &str = "confidential";

@@ -16,13 +16,18 @@ use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
 use bytes::Bytes;
 
 use self::routine::Routine;
+use super::workloads::placements;
 use super::{Container, Context, Definition, Feature, Key, Kind, Level, Plan, faults};
 use crate::runner::settings::Settings;
 
 /// A backup of the global data, which the operator maintains and restores from.
 pub const BACKUPS: Definition = Definition {
     percent: 8,
-    settings: |plan, settings| MAIN.configure(plan, settings, MAIN.name),
+    settings: |plan, settings| {
+        for backup in Backup::all(plan) {
+            backup.configure(plan, settings, backup.name);
+        }
+    },
     activity: Some(|_| Arc::new(Routine::new(MAIN))),
     ..Definition::DEFAULT
 };
@@ -36,7 +41,6 @@ const WITH_BACKUPS: Definition = Definition {
 /// A placement with its own backup.
 pub const PLACEMENT_BACKUPS: Definition = Definition {
     params: |_, params| params.has_placement = true,
-    settings: |plan, settings| VAULT.configure(plan, settings, VAULT.name),
     activity: Some(|_| Arc::new(Routine::new(VAULT))),
     ..WITH_BACKUPS
 };
@@ -75,6 +79,11 @@ const VAULT: Backup = Backup {
     name: "vault",
     placement: Some("vault"),
 };
+/// Covers the placement that the workloads share. Only a full restore reads this backup.
+const SHARED: Backup = Backup {
+    name: placements::NAME,
+    placement: Some(placements::NAME),
+};
 
 /// The bucket of the external store that holds all backups.
 const TARGET_BUCKET: &str = "backups";
@@ -97,6 +106,9 @@ impl Backup {
         let mut backups = vec![MAIN];
         if plan.has(Feature::PlacementBackups) {
             backups.push(VAULT);
+        }
+        if plan.has(Feature::Placements) {
+            backups.push(SHARED);
         }
         backups
     }
@@ -165,6 +177,11 @@ fn writer(context: &Context) -> RegionId {
             .expect("a cluster has a region")
     };
     *context.shared::<Writer>().0.get_or_init(first)
+}
+
+/// Returns whether a region writes backups, and must therefore remain in their placements.
+pub fn is_writer(context: &Context, region: RegionId) -> bool {
+    context.plan().has(Feature::Backups) && region == writer(context)
 }
 
 fn retention(plan: &Plan) -> Duration {

@@ -29,8 +29,6 @@ const INHERITED: [Feature; 5] = [
     Feature::Panics,
     Feature::Encryption,
 ];
-/// Features whose placements have no backup.
-const UNSUPPORTED: [Feature; 2] = [Feature::Placements, Feature::RecreatePlacements];
 const FAULT_TIME: Duration = Duration::from_secs(5);
 const PROBE_PAUSE: Duration = Duration::from_millis(200);
 
@@ -39,9 +37,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(200);
 struct FinalValues(Mutex<BTreeMap<Key, Option<Bytes>>>);
 
 pub fn is_planned(plan: &Plan) -> bool {
-    plan.has(Feature::FullRestore)
-        && plan.has(Feature::Backups)
-        && !UNSUPPORTED.iter().any(|feature| plan.has(*feature))
+    plan.has(Feature::FullRestore) && plan.has(Feature::Backups)
 }
 
 /// Records the data of the cluster that is about to be lost, and waits until it is archived.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{endpoint, regions};
 use crate::swarm::workloads::placements::{self, NAME};
-use crate::swarm::{Activity, Call, Context, Definition, Feature, Key, Outcome, Property, Target};
+use crate::swarm::{Activity, Call, Context, Definition, Feature, Key, Outcome, Property, Target, backups};
 use crate::world::World;
 
 pub const CHANGE_PLACEMENTS: Definition = Definition {
@@ -150,7 +150,7 @@ impl Activity for Changes {
             } else {
                 Change::Add
             };
-            if known != [region] {
+            if known != [region] && !backups::is_writer(context, region) {
                 self.change(context, region, change).await?;
             }
         }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use serde_json::json;
 
-use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Level, Property, Target};
+use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Level, Property, Target, backups};
 use crate::world::World;
 
 pub const PLACEMENTS: Definition = Definition {
@@ -78,7 +78,10 @@ struct Placements;
 impl Activity for Placements {
     async fn provision(&self, context: &Context) -> Result<(), String> {
         let mut members = context.regions();
-        members.remove(context.rng().index(members.len()));
+        let mut candidates = members.clone();
+        candidates.retain(|region| !backups::is_writer(context, *region));
+        let outsider = *context.rng().pick(&candidates);
+        members.retain(|region| *region != outsider);
         for region in context.world(|world| world.regions()).await {
             if !members.contains(&region) {
                 context.ledger().mark_outside(region);

@@ -2,6 +2,7 @@
 //! crash for any other reason.
 
 use atoll_cluster::EngineState;
+use atoll_runtime::env::store::{Family, Store as _};
 use atoll_runtime::supervision::{
     ActivityState, ActivityStatus, FAILING_THRESHOLD, INJECTED_PANIC, Registry,
 };
@@ -49,6 +50,16 @@ pub fn check_failures(world: &World) {
         let Some(handles) = world.handles(site) else {
             continue;
         };
+        // Activities cannot work on a node whose rows are unreadable.
+        if world
+            .machine(site)
+            .disk
+            .contents()
+            .get(Family::Rows, b"")
+            .is_err()
+        {
+            continue;
+        }
         for (path, error) in handles.workers.uninjected_crashes() {
             // The panic hook still reports panics in the exempt activities.
             if !RESTARTED_BY_STORAGE.iter().any(|prefix| path.starts_with(prefix)) {

@@ -63,6 +63,19 @@ features! {
     ExternalFaults => faults::external::EXTERNAL_FAULTS,
 
     // Node and region procedures.
+    ResizeRegions => super::operator::nodes::membership::RESIZE_REGIONS,
+    GrowRegions => super::operator::nodes::membership::GROW_REGIONS,
+    DrainNodes => super::operator::nodes::membership::DRAIN_NODES,
+    RollingRestarts => super::operator::nodes::restarts::ROLLING_RESTARTS,
+    Upgrade => super::operator::nodes::restarts::UPGRADE,
+    ReplaceNodes => super::operator::nodes::replacement::REPLACE_NODES,
+    ReplaceDisks => super::operator::nodes::replacement::REPLACE_DISKS,
+    LoseNodes => super::operator::nodes::replacement::LOSE_NODES,
+    CorruptNodes => super::operator::nodes::replacement::CORRUPT_NODES,
+    RestoreNode => super::operator::nodes::rollback::RESTORE_NODE,
+    RestoreMajority => super::operator::nodes::rollback::RESTORE_MAJORITY,
+    LoseMajority => super::operator::nodes::rollback::LOSE_MAJORITY,
+    FillDisks => super::operator::nodes::full_disks::FILL_DISKS,
 
     // Placements.
     Placements => workloads::placements::PLACEMENTS,

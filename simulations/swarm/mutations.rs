@@ -40,6 +40,14 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         }
 
         // Node and region procedures.
+        Mutation::SweepUnknownShards => only(1, 3, &[Feature::RestoreMajority, Feature::ExplicitScheme]),
+        Mutation::CheckOnlyRows => only(1, 3, &[Feature::ReplaceDisks]),
+        Mutation::SettleBeforeRebuild => only(1, 3, &[Feature::ReplaceNodes]),
+        Mutation::DrainReportsEarly => only(1, 3, &[Feature::DrainNodes]),
+        Mutation::EmptyAdoptedDisks => only(1, 3, &[Feature::LoseMajority, Feature::ExplicitScheme]),
+        Mutation::FullDiskRejectsDeletes => only(1, 1, &[Feature::FillDisks]),
+        Mutation::AdviseRestoreForCorruptNode => only(1, 3, &[Feature::CorruptNodes]),
+        Mutation::FinalizeReportsEarly => only(2, 1, &[Feature::Upgrade]),
 
         // Placements.
         Mutation::DeleteUsedPlacement | Mutation::PinPlainKey => only(2, 1, &[Feature::Placements]),

@@ -32,6 +32,11 @@ impl SimChunks {
 #[async_trait]
 impl ChunkStore for SimChunks {
     async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
+        self.disk
+            .condition()
+            .admit_chunk()
+            .await
+            .map_err(ChunkError::Store)?;
         self.disk.sync_file().await;
         let id = self.memory.put(chunk.clone()).await?;
         self.disk.remnants.lock().on_chunk_written(chunk.bytes());

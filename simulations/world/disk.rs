@@ -13,7 +13,9 @@ use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::Key;
 use atoll_core::model::partitions::{DigestSum, RowHasher, hashed_part};
 use atoll_core::model::records::RecordType;
-use atoll_runtime::env::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
+use atoll_runtime::env::store::{
+    Durability, Family, ReserveShare, Store, StoreError, StoreView, Update, Visit, WriteSet,
+};
 use atoll_storage::{ChunkMemory, FailedWrite, MemoryShards, MemoryStore};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -25,6 +27,7 @@ use super::recorder::{Events, Recorder};
 use super::site::Site;
 use super::time;
 use super::traps::{Effect, Trap, WritePoint};
+use super::volume::VolumeCondition;
 use crate::evidence::Moment;
 use crate::rng::Rng;
 
@@ -75,6 +78,7 @@ pub struct SimDisk {
     pub shards: Arc<MemoryShards>,
     pub remnants: Mutex<Remnants>,
     state: Mutex<State>,
+    pub(super) condition: Mutex<VolumeCondition>,
     pub(super) placements: Mutex<PlacementDirectory>,
     pub(super) rng: Rng,
     pub(super) speed: DiskSpeed,
@@ -111,6 +115,7 @@ impl SimDisk {
             shards: Arc::new(MemoryShards::with_latency(speed.write + speed.sync)),
             remnants: Mutex::default(),
             state: Mutex::default(),
+            condition: Mutex::default(),
             placements: Mutex::default(),
             rng,
             speed,
@@ -164,6 +169,7 @@ impl SimDisk {
             // The run's recorder would confuse this engine's partitions with the global partitions.
             let disk = Self::new(self.site, self.speed, rng, Recorder::new(Events::Dropped));
             let state = self.state.lock();
+            disk.set_condition(self.condition());
             disk.stall_until(state.stalled_until);
             if state.is_full {
                 disk.mark_full();
@@ -520,6 +526,8 @@ impl Store for SimDisk {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
+        let share = sets.iter().map(WriteSet::reserve_share).min();
+        self.condition().admit(share.unwrap_or(ReserveShare::None))?;
         if self.is_powered_off() || !sets.iter().all(|set| self.intercept(set)) {
             return Err(StoreError::OutcomeUnknown {
                 path: "simulated".into(),
@@ -564,8 +572,12 @@ impl Store for SimDisk {
         Ok(())
     }
 
-    fn check_writable(&self, bytes: u64) -> Result<(), StoreError> {
-        self.memory.check_writable(bytes)
+    fn check_writable(&self, _: u64) -> Result<(), StoreError> {
+        self.condition().admit(ReserveShare::None)
+    }
+
+    fn has_reserve(&self, share: ReserveShare) -> bool {
+        self.condition().admit(share).is_ok()
     }
 
     fn generation(&self) -> u64 {

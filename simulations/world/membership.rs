@@ -136,8 +136,14 @@ impl World {
 
     /// Restores the store of a stopped machine from a snapshot, and keeps its chunks and shards.
     pub fn restore_data_directory(&mut self, site: Site, image: &DiskImage) {
+        self.replace_data_directory(site);
+        self.machine(site).disk.restore(image);
+    }
+
+    /// Empties the store of a stopped machine, and keeps its chunks and shards.
+    pub fn replace_data_directory(&mut self, site: Site) {
         let previous = Arc::clone(&self.machine(site).disk);
-        self.restore_disk(site, image);
+        self.replace_disk(site);
         let disk = Arc::get_mut(&mut self.node_mut(site).machine.disk);
         disk.expect("no process has opened the new disk")
             .keep_object_data(&previous);

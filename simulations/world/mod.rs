@@ -26,6 +26,7 @@ pub mod recorder;
 pub mod site;
 pub mod time;
 pub mod traps;
+pub mod volume;
 mod wire;
 
 use std::cell::Cell;

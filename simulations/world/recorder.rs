@@ -80,6 +80,8 @@ struct State {
     /// Commits at log positions that a rollback caused to be written again. They are not in the
     /// evidence until another region receives them.
     rewritten: Vec<(PartitionId, Arc<Commit>)>,
+    /// Regions in which a rollback can assign a log position again.
+    rolled_back: BTreeSet<RegionId>,
     /// The latest term in which each partition had a leader, for multi-node regions.
     terms: BTreeMap<(RegionId, PartitionId), Term>,
     /// Indexes of the Raft entries that any replica of a partition has applied, by leadership.
@@ -372,6 +374,9 @@ impl Recorder {
         let Some((_, original)) = self.state.lock().by_position.get(&position).cloned() else {
             return;
         };
+        if self.state.lock().rolled_back.contains(&site.region) {
+            return;
+        }
         let mut pairs = redacted.changes.iter().zip(&original.changes);
         if redacted.origin != original.origin
             || redacted.last_seq() != original.last_seq()
@@ -450,6 +455,11 @@ impl Recorder {
         }
     }
 
+    /// Stops comparing the logs of a region's replicas, after a majority has lost its latest entries.
+    pub fn allow_rewritten_logs(&self, region: RegionId) {
+        self.state.lock().rolled_back.insert(region);
+    }
+
     /// Returns whether this is the region's first write to the log position. Reports a violation if
     /// an earlier write differs.
     fn is_first(&self, site: Site, key: LogKey, commit: &Arc<Commit>) -> bool {
@@ -461,7 +471,7 @@ impl Recorder {
             }
             Entry::Occupied(known) => known.get().clone(),
         };
-        if known != *commit {
+        if known != *commit && !self.state.lock().rolled_back.contains(&site.region) {
             let partition = key.partition;
             let index = key.index.0;
             let detail = format!(

@@ -4,6 +4,7 @@ pub mod clones;
 pub mod coding;
 pub mod configuration;
 mod endpoint;
+pub mod nodes;
 pub mod placements;
 pub mod regions;
 pub mod routing;

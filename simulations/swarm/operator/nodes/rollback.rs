@@ -1,0 +1,278 @@
+//! Restores data directories from snapshots, or loses a majority of them. The object disks survive
+//! (`docs/operations/resync.md` and `quarantine.md`).
+//!
+//! Atoll cannot keep a write that exists only in the overwritten directories. They are therefore
+//! overwritten at a moment when other nodes have all their writes, and no write may be lost.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_core::model::ids::{PartitionId, RegionId};
+use atoll_runtime::env::store::{Durability, Store as _, WriteSet};
+use atoll_storage::partition::read_position;
+
+use super::machines::REPLACEMENT_TIME;
+use super::{ATTEMPTS_MAX, Claim, PAUSE, Repeated, commands, machines, members, membership};
+use crate::evidence::Moment;
+use crate::runner::params::DEFAULT_REPLICAS;
+use crate::swarm::{Context, Definition, losses};
+use crate::world::disk::DiskImage;
+use crate::world::site::Site;
+use crate::world::{Membership, World};
+
+/// Restores one node of a multi-node region.
+pub const RESTORE_NODE: Definition = Definition {
+    fits: |shape| shape.nodes >= 3,
+    activity: Some(|_| {
+        Arc::new(Repeated(|context, region| {
+            Box::pin(restore_node(context, region))
+        }))
+    }),
+    ..Definition::DEFAULT
+};
+
+/// Restores a majority of a region's nodes, which may be its only node.
+pub const RESTORE_MAJORITY: Definition = Definition {
+    percent: 8,
+    fits: |shape| shape.regions * shape.nodes > 1,
+    activity: Some(|_| {
+        Arc::new(Repeated(|context, region| {
+            Box::pin(restore_majority(context, region))
+        }))
+    }),
+    ..Definition::DEFAULT
+};
+
+/// Destroys the data directories of two of three nodes, or of a region's only node.
+pub const LOSE_MAJORITY: Definition = Definition {
+    percent: 8,
+    fits: |shape| shape.regions * shape.nodes > 1 && shape.nodes <= 3,
+    activity: Some(|_| {
+        Arc::new(Repeated(|context, region| {
+            Box::pin(lose_majority(context, region))
+        }))
+    }),
+    ..Definition::DEFAULT
+};
+
+/// Interval between checks for a moment without unreplicated writes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Percentage of restores in which the intact nodes start later, so that the older state prevails.
+const LATE_START_PERCENT: u64 = 50;
+
+/// The version vectors of some nodes' replicas, by placement and partition.
+#[derive(Debug, Default)]
+struct Progress(BTreeMap<(Option<PlacementName>, PartitionId), Vec<VersionVector>>);
+
+impl Progress {
+    fn read(world: &World, sites: &[Site]) -> Self {
+        let mut progress = Self::default();
+        for site in sites {
+            let global = Arc::clone(&world.machine(*site).disk);
+            let placed = global
+                .copies()
+                .into_iter()
+                .map(|(copy, disk)| (Some(copy.name), disk));
+            for (placement, disk) in placed.chain([(None, global)]) {
+                for partition in world.partitions().ids() {
+                    let vector = read_position(disk.contents(), partition).map(|position| position.vector);
+                    progress
+                        .0
+                        .entry((placement, partition))
+                        .or_default()
+                        .extend(vector);
+                }
+            }
+        }
+        progress
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        other.0.iter().all(|(key, vectors)| {
+            vectors.iter().all(|vector| {
+                self.0
+                    .get(key)
+                    .into_iter()
+                    .flatten()
+                    .any(|ours| ours.covers_all(vector))
+            })
+        })
+    }
+}
+
+/// Kills `victims` if the other members of the `live` regions durably have all their writes.
+fn try_kill(world: &mut World, victims: &[Site], live: &[RegionId]) -> bool {
+    let members = live.iter().flat_map(|region| world.members_of(*region));
+    let survivors: Vec<Site> = members.filter(|site| !victims.contains(site)).collect();
+    if !Progress::read(world, &survivors).covers(&Progress::read(world, victims)) {
+        return false;
+    }
+    let is_synced = survivors
+        .iter()
+        .flat_map(|site| world.machine(*site).disk.with_copies())
+        .all(|disk| {
+            disk.contents().deferred_writes() == 0
+                || disk.write(&[WriteSet::new()], Durability::Synced).is_ok()
+        });
+    // A stopped node may have acknowledged writes in its Raft log that it has yet to apply again.
+    if !is_synced || !victims.iter().all(|site| world.is_serving(*site)) {
+        return false;
+    }
+    for &site in victims {
+        // A frozen process cannot acknowledge another write before it crashes.
+        world.freeze(site, world.now());
+        machines::kill(world, site);
+        world.recorder().allow_rewritten_logs(site.region);
+    }
+    true
+}
+
+/// Returns whether `victims` were killed at a moment without unreplicated writes.
+async fn kill_when_replicated(context: &Context, victims: &[Site]) -> bool {
+    for _ in 0..ATTEMPTS_MAX {
+        let live = context.regions();
+        let victims = victims.to_vec();
+        if context.world(move |world| try_kill(world, &victims, &live)).await {
+            return true;
+        }
+        context.sleep(CHECK_INTERVAL).await;
+    }
+    false
+}
+
+/// Waits until the region has recovered its writes, as `atoll digest --wait` does.
+async fn wait_for_recovery(context: &Context, region: RegionId, since: Moment) -> Result<(), String> {
+    let live = context.regions();
+    let expected = context
+        .world(move |world| {
+            let sites: Vec<Site> = live.iter().flat_map(|region| world.members_of(*region)).collect();
+            let mut progress = Progress::read(world, &sites);
+            progress.0.retain(|(placement, _), _| placement.is_none());
+            Arc::new(progress)
+        })
+        .await;
+    let attempt = || {
+        let expected = Arc::clone(&expected);
+        context.world(move |world| {
+            let members = world.members_of(region);
+            let found = Progress::read(world, &members);
+            if members.iter().all(|site| world.is_serving(*site)) && found.covers(&expected) {
+                return Ok(());
+            }
+            Err(format!("{region} has recovered {found:?} of {expected:?}"))
+        })
+    };
+    context.eventually(attempt).await?;
+    // The region stays available during the recovery, and a delete cannot affect a missing record.
+    context
+        .ledger()
+        .excuse(|_, write| write.region == region && write.value.is_none() && write.sent >= since);
+    Ok(())
+}
+
+async fn take_snapshots(context: &Context, sites: Vec<Site>) -> BTreeMap<Site, DiskImage> {
+    context.event("taking snapshots");
+    let images = context
+        .world(move |world| {
+            sites
+                .into_iter()
+                .map(|site| (site, world.machine(site).disk.snapshot()))
+                .collect()
+        })
+        .await;
+    context.pause(PAUSE).await;
+    images
+}
+
+async fn restore(context: &Context, images: BTreeMap<Site, DiskImage>) {
+    context.sleep(REPLACEMENT_TIME).await;
+    context
+        .world(move |world| {
+            for (site, image) in images {
+                world.restore_data_directory(site, &image);
+                world.release(site);
+            }
+        })
+        .await;
+}
+
+async fn restore_node(context: &Context, region: RegionId) -> Result<(), String> {
+    let Some(claim) = Claim::any_member(context, region).await else {
+        return Ok(());
+    };
+    let site = claim.sites[0];
+    let images = take_snapshots(context, vec![site]).await;
+    if let Some(_loss) = losses::permit(context, &claim.sites).await {
+        context.world(move |world| machines::kill(world, site)).await;
+        restore(context, images).await;
+        context.reached("one node restored from a snapshot");
+    }
+    Ok(())
+}
+
+async fn restore_majority(context: &Context, region: RegionId) -> Result<(), String> {
+    let Some(_claim) = Claim::region(context, region).await else {
+        return Ok(());
+    };
+    let mut restored = members(context, region).await;
+    let mut late = restored.split_off(restored.len().min(restored.len() / 2 + 1));
+    if !context.rng().percent(LATE_START_PERCENT) {
+        late.clear();
+    }
+    let images = take_snapshots(context, restored.clone()).await;
+    let _loss = losses::planned(context).await;
+    if !kill_when_replicated(context, &restored).await {
+        return Ok(());
+    }
+    let since = context.now();
+    for &site in &late {
+        context.world(move |world| machines::kill(world, site)).await;
+    }
+    restore(context, images).await;
+    for site in late {
+        context.sleep(PAUSE).await;
+        machines::start(context, site).await?;
+    }
+    context.reached("majority restored from snapshots");
+    wait_for_recovery(context, region, since).await
+}
+
+async fn lose_majority(context: &Context, region: RegionId) -> Result<(), String> {
+    let Some(_claim) = Claim::region(context, region).await else {
+        return Ok(());
+    };
+    let mut lost = members(context, region).await;
+    let has_survivor = lost.len() > 1;
+    if lost.len() > DEFAULT_REPLICAS {
+        return Ok(());
+    }
+    lost.truncate(lost.len() / 2 + 1);
+    let _loss = losses::planned(context).await;
+    if !kill_when_replicated(context, &lost).await {
+        return Ok(());
+    }
+    let since = context.now();
+    context.sleep(REPLACEMENT_TIME).await;
+    for &site in &lost {
+        context
+            .world(move |world| {
+                world.replace_data_directory(site);
+                if has_survivor {
+                    machines::set_membership(world, site, Membership::Joining);
+                }
+                world.release(site);
+            })
+            .await;
+    }
+    if has_survivor {
+        commands::recover(context, region, &lost).await?;
+        for &site in &lost {
+            membership::join(context, site).await?;
+        }
+    }
+    context.reached("majority of the data directories replaced");
+    wait_for_recovery(context, region, since).await
+}

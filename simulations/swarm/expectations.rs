@@ -129,7 +129,7 @@ impl Expectation {
             Expected::Impossible(observation) => return Err(observation.clone()),
         };
         for region in context.regions() {
-            let reply = read(context, region, call).await?;
+            let reply = send_until_settled(context, region, call).await?;
             let problem = match &self.expected {
                 Expected::Body(_, body) if reply.body() != *body => "acknowledged data is missing or wrong",
                 Expected::PresentUntil(_, end) if !reply.is_success() && time::true_time() < *end => {
@@ -144,8 +144,8 @@ impl Expectation {
     }
 }
 
-/// Repeats a read until it returns 200 or 404.
-pub async fn read(context: &Context, region: RegionId, call: &Call) -> Result<Reply, String> {
+/// Repeats a request until it returns 200 or 404.
+pub async fn send_until_settled(context: &Context, region: RegionId, call: &Call) -> Result<Reply, String> {
     let attempt = || async move {
         let reply = context.send(region, call).await;
         if reply.status() == Some(404) {

@@ -62,7 +62,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::ErasureSkipsChunks | Mutation::ErasureSkipsCompaction => only(1, 1, &[Feature::Erasures]),
         Mutation::ErasureSkipsLogs | Mutation::EraseLaterWrites => only(2, 1, &[Feature::Erasures]),
         Mutation::KeepDroppedRows | Mutation::ReadDroppedGeneration => only(1, 1, &[Feature::Drops]),
-        Mutation::CheckEmptyOnce => only(2, 1, &[Feature::Drops]),
+        Mutation::CheckEmptyOnce | Mutation::DeleteBucketBeforeCheck => only(2, 1, &[Feature::Drops]),
         Mutation::ExpireByLocalClock => only(1, 1, &[Feature::Lifecycle, Feature::ClockJumps]),
         Mutation::NoncurrentSinceCreation => only(1, 1, &[Feature::Lifecycle]),
         Mutation::PurgeByLocalClock => only(1, 1, &[Feature::Ttls, Feature::ClockJumps]),

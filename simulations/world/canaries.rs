@@ -3,10 +3,11 @@
 //! The in-memory stores discard a deleted value at once, whereas real files keep it until they are
 //! rewritten. [`Remnants`] models those files for the values that contain a canary.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use atoll_core::format::keys::KeyRange;
+use atoll_core::model::objects::{Chunk, ChunkId};
 use atoll_runtime::env::store::{Family, Store, Update, WriteSet};
 use atoll_storage::ChunkMemory;
 use bytes::Bytes;
@@ -79,6 +80,8 @@ impl Entry {
 pub struct Remnants {
     entries: BTreeSet<Entry>,
     segments: BTreeSet<Canary>,
+    /// Every chunk with a canary that the disk has ever stored.
+    pub chunks: BTreeMap<ChunkId, Canary>,
     /// Whether the disk was created from a snapshot.
     pub is_restored: bool,
 }
@@ -100,8 +103,11 @@ impl Remnants {
         self.on_written(std::slice::from_ref(image));
     }
 
-    pub(super) fn on_chunk_written(&mut self, chunk: &[u8]) {
-        self.segments.extend(canary_of(chunk));
+    pub(super) fn on_chunk_written(&mut self, chunk: &Chunk) {
+        if let Some(canary) = canary_of(chunk.bytes()) {
+            self.segments.insert(canary.clone());
+            self.chunks.insert(chunk.id(), canary);
+        }
     }
 
     /// Removes the deleted entries that [`Store::shred`] covers.

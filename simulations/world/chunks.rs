@@ -39,7 +39,7 @@ impl ChunkStore for SimChunks {
             .map_err(ChunkError::Store)?;
         self.disk.sync_file().await;
         let id = self.memory.put(chunk.clone()).await?;
-        self.disk.remnants.lock().on_chunk_written(chunk.bytes());
+        self.disk.remnants.lock().on_chunk_written(&chunk);
         self.disk
             .recorder
             .on_chunk_stored(self.disk.site.region, chunk.bytes());

@@ -1,9 +1,12 @@
 //! Bucket deletion. Only a bucket's home region creates, configures and deletes it.
 //!
 //! A bucket can be deleted only if it is empty in every region. An object may be written between
-//! the check and the deletion, so the check is repeated after all regions have applied the
-//! deletion. If the second check fails, the bucket is restored, unless it has been re-created. A
-//! write that is still in flight when the bucket is deleted is rejected (decision 0054).
+//! the check and the deletion, so the bucket is first marked, which holds back its writes. The check
+//! is repeated after all regions enforce the mark, and the bucket is then deleted or unmarked. The
+//! deletion is conditional on the mark, so removing the mark is always safe (decision 0054).
+//!
+//! Version 1.0.0 ignores the mark. Below feature level 3, the bucket is therefore deleted before the
+//! second check, and restored if that check fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +17,13 @@ use atoll_core::inject_bug;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::namespaces::NamespaceConfiguration;
-use atoll_core::model::objects::bucket::{Bucket, ObjectListing, ObjectListingKind, ObjectQuery};
+use atoll_core::model::objects::bucket::{Bucket, DELETING, ObjectListing, ObjectListingKind, ObjectQuery};
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::{RequestError, limits};
 use tokio::time::Instant;
 
 use crate::namespaces::confirmations::Confirmations;
-use crate::namespaces::settings_store::{SettingsStore, setting_write, store_settings};
+use crate::namespaces::settings_store::{SettingTags, SettingsStore, setting_write, store_settings};
 use crate::request::execution::Subrequests;
 use crate::routing::ClusterRegions;
 
@@ -51,7 +54,7 @@ impl Buckets {
                  from regions.toml"
                     .to_owned(),
             )),
-            (Some(_), None) => {
+            (Some(bucket), None) if !bucket.is_being_deleted() => {
                 self.check_empty(namespace, Instant::now() + EMPTY_CHECK_TIMEOUT, subrequests)
                     .await
             }
@@ -59,26 +62,69 @@ impl Buckets {
         }
     }
 
-    /// Repeats the emptiness check after a bucket was deleted, and restores the bucket if the check
-    /// fails.
+    /// Runs the next step toward the deletion of `bucket`, whose settings have the ETags `tags`.
+    /// Returns whether the bucket can be deleted. If not, the caller must reread the settings.
+    pub(crate) async fn prepare_deletion(
+        &self,
+        namespace: &Namespace,
+        bucket: &Bucket,
+        tags: &SettingTags,
+        subrequests: Subrequests<'_>,
+    ) -> Result<bool, RequestError> {
+        if !bucket.is_being_deleted() {
+            toggle_mark(namespace, bucket, tags, subrequests).await?;
+            return Ok(false);
+        }
+        let result = self.check_still_empty(namespace, subrequests).await;
+        if result.is_err() {
+            toggle_mark(namespace, bucket, tags, subrequests).await?;
+        }
+        result.map(|()| true)
+    }
+
+    /// Removes the mark of an interrupted deletion, unless the settings no longer equal `marked`.
+    /// Must run in the bucket's home region.
+    pub async fn cancel_deletion(
+        &self,
+        namespace: &Namespace,
+        marked: &Bucket,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RequestError> {
+        let tags = self.settings_store.configuration_tags(namespace).await?;
+        if self.namespaces.get(namespace).bucket.as_deref() != Some(marked) {
+            return Ok(());
+        }
+        toggle_mark(namespace, marked, &tags, subrequests).await
+    }
+
+    /// Checks that a marked or deleted bucket is empty once no region accepts its writes.
+    async fn check_still_empty(
+        &self,
+        namespace: &Namespace,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RequestError> {
+        inject_bug!(CheckEmptyOnce, return Ok(()));
+        let deadline = Instant::now() + EMPTY_CHECK_TIMEOUT;
+        let confirming = self
+            .confirmations
+            .confirm_settings(deadline, subrequests.admission);
+        match confirming.await {
+            Ok(()) => self.check_empty(namespace, deadline, subrequests).await,
+            Err(regions) => Err(RequestError::unavailable(format!(
+                "{regions} did not confirm the deletion in time, so the bucket was not deleted: try again"
+            ))),
+        }
+    }
+
+    /// Repeats the emptiness check after a bucket was deleted without a mark, and restores the bucket
+    /// if the check fails.
     pub async fn check_deleted(
         &self,
         namespace: &Namespace,
         deleted: Arc<Bucket>,
         subrequests: Subrequests<'_>,
     ) -> Result<(), RequestError> {
-        inject_bug!(CheckEmptyOnce, return Ok(()));
-        let deadline = Instant::now() + EMPTY_CHECK_TIMEOUT;
-        // A region that has confirmed the deletion accepts no more writes.
-        let confirming = self
-            .confirmations
-            .confirm_settings(deadline, subrequests.admission);
-        let result = match confirming.await {
-            Ok(()) => self.check_empty(namespace, deadline, subrequests).await,
-            Err(regions) => Err(RequestError::unavailable(format!(
-                "{regions} did not confirm the deletion in time, so the bucket was not deleted: try again"
-            ))),
-        };
+        let result = self.check_still_empty(namespace, subrequests).await;
         if result.is_err() {
             let not_restored = |error: RequestError| error.after_commit("the bucket was deleted");
             let tags = self
@@ -132,5 +178,25 @@ impl Buckets {
         Err(RequestError::Conflict(
             "the bucket is not empty: delete its objects first, with all their versions".to_owned(),
         ))
+    }
+}
+
+/// Adds or removes the mark of a deletion. Does nothing if the settings no longer match `tags`.
+async fn toggle_mark(
+    namespace: &Namespace,
+    bucket: &Bucket,
+    tags: &SettingTags,
+    subrequests: Subrequests<'_>,
+) -> Result<(), RequestError> {
+    let mut changed = bucket.clone();
+    changed.changes = changed.changes.saturating_add(1);
+    if changed.documents.remove(DELETING).is_none() {
+        changed.documents.insert(DELETING.to_owned(), String::new());
+    }
+    let bucket = Some(Arc::new(changed));
+    let write = setting_write(namespace, &StoredSetting::Bucket { bucket }, tags, None);
+    match store_settings(vec![write], None, subrequests).await {
+        Err(RequestError::Conflict(_)) => Ok(()),
+        stored => stored,
     }
 }

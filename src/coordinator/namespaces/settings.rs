@@ -9,8 +9,9 @@ use atoll_cluster::metadata::{Quotas, merge_handlers};
 use atoll_cluster::state::{NodeIdentity, PeerRegions};
 use atoll_core::format::merge_handler;
 use atoll_core::format::namespace::{self, StoredSetting};
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
-use atoll_core::model::cluster::MemberState;
+use atoll_core::model::cluster::{FeatureLevel, MemberState};
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::namespaces::{Decider, NamespaceChange, NamespaceConfiguration, Propagation};
 use atoll_core::model::objects::bucket::{BucketChange, BucketRejection};
@@ -259,7 +260,7 @@ impl Settings {
     /// Applies a change to a namespace's configuration, which is then replicated like ordinary
     /// data.
     ///
-    /// Returns `None` if a bucket change conflicted with a concurrent change and must be retried.
+    /// Returns `None` if a bucket change must be retried because the settings have changed.
     async fn configure_namespace(
         &self,
         namespace: &Namespace,
@@ -296,6 +297,18 @@ impl Settings {
                 .check_active_home(namespace, &current, is_moving)
                 .await?;
         }
+        let deleted = current.bucket.clone().filter(|_| proposed.bucket.is_none());
+        let mut uses_mark = self.peers.levels.active() >= FeatureLevel::V3;
+        inject_bug!(DeleteBucketBeforeCheck, uses_mark = false);
+        if let Some(bucket) = deleted.as_deref().filter(|_| uses_mark)
+            && !Box::pin(
+                self.buckets
+                    .prepare_deletion(namespace, bucket, &tags, subrequests),
+            )
+            .await?
+        {
+            return Ok(None);
+        }
         // A forced change must not silently replace settings that another region wrote or still
         // relies on. The replaced settings are recorded in the conflict log as losing versions.
         let overrides = change.is_forced && (is_moving || remote_decider.is_some());
@@ -326,7 +339,7 @@ impl Settings {
                 stored => stored?,
             }
         }
-        if let Some(deleted) = current.bucket.filter(|_| proposed.bucket.is_none()) {
+        if let Some(deleted) = deleted.filter(|_| !uses_mark) {
             self.buckets
                 .check_deleted(namespace, deleted, subrequests)
                 .await?;

@@ -277,6 +277,8 @@ pub enum Mutation {
     ReadDroppedGeneration,
     /// A bucket stays deleted although an object was written during its deletion.
     CheckEmptyOnce,
+    /// A bucket is deleted before the final check, so an interrupted request cannot restore it.
+    DeleteBucketBeforeCheck,
     /// Lifecycle rules are evaluated at the time of the local wall clock.
     ExpireByLocalClock,
     /// A noncurrent version's age counts from its creation instead of from its replacement.

@@ -13,7 +13,7 @@ use futures_util::future::{join, try_join};
 use parking_lot::Mutex;
 
 use super::{await_reclaimed, random_body, scatter, with_query};
-use crate::swarm::expectations::{Expected, Operation, expect};
+use crate::swarm::expectations::{Expected, Operation, expect, send_until_settled};
 use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Kind, Target};
 use crate::world::canaries::Canary;
 
@@ -146,7 +146,11 @@ async fn delete_bucket(context: &Context, bucket: Container) -> Result<(), Strin
     let upload = context
         .send(Target::Any, &with_query(&key, Method::POST, "uploads"))
         .await;
-    let call = Call::delete(format!("/{}", bucket.name)).s3();
+    let mut call = Call::delete(format!("/{}", bucket.name)).s3();
+    if context.rng().percent(50) {
+        // A disconnect cancels the request at a random step.
+        call = call.timeout(context.rng().up_to(RACE_WINDOW));
+    }
     let writing = async {
         context.sleep(context.rng().up_to(RACE_WINDOW)).await;
         Written::new(context, context.random_region(), &bucket).await
@@ -213,6 +217,13 @@ impl Activity for Drops {
     }
 
     async fn check(&self, context: &Context) -> Result<(), String> {
+        // An interrupted deletion must not block writes permanently.
+        for number in 0..DELETED_BUCKETS {
+            let put = Key::object(&deleted_bucket(number).name, "last")
+                .call(Method::PUT)
+                .body("last");
+            send_until_settled(context, context.random_region(), &put).await?;
+        }
         let mut canaries = BTreeSet::new();
         for (body, dropped) in self.dropped.lock().iter() {
             if dropped.is_durable() {

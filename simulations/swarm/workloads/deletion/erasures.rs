@@ -1,12 +1,13 @@
 //! Erases a key, a prefix, a namespace or a tenant, and searches the disks for the erased values as
 //! soon as the erasure reports completion. Neighboring keys and later writes must survive.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_core::model::ids::RegionId;
+use atoll_core::model::objects::ChunkId;
 use axum::http::Method;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -14,7 +15,10 @@ use serde_json::Value;
 
 use super::{CHUNKED_BYTES, INLINE_BYTES, member_disks, random_body, scatter, set_versioning, with_query};
 use crate::swarm::expectations::{Expected, Operation, expect};
+use crate::swarm::properties::oracle::{Engine, Holdings};
+use crate::swarm::workloads::packing::COLD;
 use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Outcome, Plan, Property, Target};
+use crate::world::World;
 use crate::world::canaries::{self, Canary};
 
 pub const ERASURES: Definition = Definition {
@@ -132,7 +136,10 @@ impl Erasure {
                 .call(Method::PUT)
                 .header("x-amz-tagging", format!("name={canary}"))
                 .body(canary.value(INLINE_BYTES)),
-            Form::ChunkedObject => object.call(Method::PUT).body(canary.value(CHUNKED_BYTES)),
+            Form::ChunkedObject => object
+                .call(Method::PUT)
+                .header("x-amz-storage-class", context.rng().pick(&["STANDARD", COLD]))
+                .body(canary.value(CHUNKED_BYTES)),
             Form::Part => {
                 let created = context
                     .send(region, &with_query(&object, Method::POST, "uploads"))
@@ -224,9 +231,18 @@ impl Erasure {
     async fn check_erased(&self, context: &Context) -> Result<(), String> {
         let secrets = self.secrets.lock().clone();
         let mut places = BTreeSet::new();
+        let mut chunks = BTreeMap::new();
         for disk in member_disks(context).await {
             places.extend(canaries::find(&disk, &secrets));
+            chunks.extend(disk.remnants.lock().chunks.clone());
         }
+        chunks.retain(|_, canary| secrets.contains(canary));
+        let regions = context.regions();
+        places.extend(
+            context
+                .world(move |world| find_cold(world, &regions, &chunks))
+                .await,
+        );
         if places.is_empty() {
             return Ok(());
         }
@@ -243,6 +259,20 @@ impl Erasure {
             Err(_) => Ok(()),
         }
     }
+}
+
+/// Describes the cold objects that contain one of `chunks`. Cold objects are encrypted, so the search
+/// uses the catalogs.
+fn find_cold(world: &World, regions: &[RegionId], chunks: &BTreeMap<ChunkId, Canary>) -> Vec<String> {
+    let mut places = Vec::new();
+    for engine in regions.iter().flat_map(|region| Engine::all_in(world, *region)) {
+        for pack in Holdings::of_members(world, engine).packs.values() {
+            for (_, canary) in chunks.iter().filter(|(id, _)| pack.has(**id)) {
+                places.extend(pack.cold_path.as_ref().map(|path| format!("{canary} in {path}")));
+            }
+        }
+    }
+    places
 }
 
 /// Returns the live regions whose new writes an erasure no longer covers.

@@ -9,7 +9,7 @@ use axum::http::Method;
 use futures_util::future::join;
 
 use super::{random_body, scatter, set_versioning, with_query};
-use crate::swarm::expectations::{Expected, Operation, expect, read};
+use crate::swarm::expectations::{Expected, Operation, expect, send_until_settled};
 use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Outcome, Property, Target};
 
 pub const VERSIONS: Definition = Definition {
@@ -82,7 +82,7 @@ async fn check_current(context: &Context, key: &Key) -> Result<(), String> {
     let list = Call::get(format!("/{BUCKET}?versions&max-keys=1&prefix={}", key.name)).s3();
     let newest = context.send_until_ok(Target::Any, &list).await?;
     for region in context.regions() {
-        let reply = read(context, region, &key.call(Method::HEAD)).await?;
+        let reply = send_until_settled(context, region, &key.call(Method::HEAD)).await?;
         let current = reply.header("x-amz-version-id");
         if current != newest.xml("VersionId").pop().as_deref() || newest.xml("IsLatest") == ["false"] {
             context.violation(

@@ -258,12 +258,21 @@ pub(in crate::s3) async fn complete(
     let segments = selected.iter().flat_map(|part| part.segments());
     protection.seal(&mut version, segments.map(|(segment, _)| segment).collect());
     let (finalizer, rows) = UploadFinalizer::new(&id, initiated, &parts)?;
+    let requires_object = matches!(
+        condition,
+        Precondition::Exists | Precondition::Matches(_) | Precondition::CurrentIs(_)
+    );
     let written = finalizer
         .write(call, (&mut bucket, &key), version, condition)
         .await;
     response.output.version_id = match written {
-        // A concurrent request completed the upload.
+        // A concurrent request completed or aborted the upload.
         Err(err) if *err.code() == S3ErrorCode::NoSuchKey => {
+            let err = if requires_object {
+                err
+            } else {
+                map_missing_upload(err)
+            };
             return replay_completion(call, &bucket, &key, &requested, input)
                 .await?
                 .ok_or(err);

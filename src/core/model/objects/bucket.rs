@@ -57,6 +57,8 @@ pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
 pub const LIFECYCLE: &str = "lifecycle";
 /// Name of the document with the value of `x-amz-transition-default-minimum-object-size`.
 pub const TRANSITION_SIZE: &str = "transition_size";
+/// Name of the document whose presence marks a deletion in progress. Requires feature level 3.
+pub const DELETING: &str = "deleting";
 /// Name of the document whose presence enables Object Lock. It holds the [`DefaultRetention`], or
 /// is empty.
 pub const OBJECT_LOCK: &str = "object_lock";
@@ -98,14 +100,22 @@ pub struct BucketRevision {
 
 impl BucketRevision {
     /// Returns whether this revision is outdated according to `known`: the bucket has been deleted,
-    /// recreated or reconfigured.
+    /// recreated or reconfigured, or is being deleted.
     #[must_use]
     pub fn is_superseded_by(self, known: Option<&Bucket>) -> bool {
-        known.is_none_or(|known| known.id != self.id || known.changes > self.changes)
+        known.is_none_or(|known| {
+            known.id != self.id || known.changes > self.changes || known.is_being_deleted()
+        })
     }
 }
 
 impl Bucket {
+    /// Returns whether writes must wait for the outcome of the bucket's deletion.
+    #[must_use]
+    pub fn is_being_deleted(&self) -> bool {
+        self.documents.contains_key(DELETING)
+    }
+
     /// Bits of an ID that differ between the attempts of one request. A retry after a deletion must not
     /// reuse the ID, which would revive the deleted bucket's uploads.
     pub const ATTEMPT_MASK: u64 = 0xffff << 48;

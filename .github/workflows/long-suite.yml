@@ -23,6 +23,7 @@ jobs:
         include:
           - { part: gate, cache: test }
           - { part: simulation, cache: simulation }
+          - { part: swarm, cache: simulation }
           - { part: mutations, cache: simulation }
           - { part: fuzz, cache: test }
           - { part: ignored, cache: test }

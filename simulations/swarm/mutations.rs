@@ -85,8 +85,6 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::RejectKeysWhenIsolated => only(2, 1, &[Feature::RegionOutage]),
         Mutation::SkipColdOwnership | Mutation::TrustCopiedIdentity => only(1, 1, &[Feature::Clones]),
 
-        // Basic workloads and clocks.
-        Mutation::ForgetReferences => only(1, 1, &[Feature::Objects]),
         _ => return None,
     })
 }

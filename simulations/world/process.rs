@@ -2,6 +2,7 @@
 //! dropped with all its tasks on a crash.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_cluster::EngineState;
 use atoll_core::config::ClusterConfig;

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::format_wall_time;
 use bytes::Bytes;
 
 use self::routine::Routine;
@@ -182,6 +184,18 @@ fn writer(context: &Context) -> RegionId {
 /// Returns whether a region writes backups, and must therefore remain in their placements.
 pub fn is_writer(context: &Context, region: RegionId) -> bool {
     context.plan().has(Feature::Backups) && region == writer(context)
+}
+
+/// Restores the state that a global namespace had at `at` into a copy.
+pub async fn restore_copy(context: &Context, namespace: &str, at: WallTime) -> Result<(), String> {
+    let action = format!(
+        "restore?namespace={namespace}&into={namespace}-copy&at={}",
+        format_wall_time(at)
+    );
+    commands::run(context, writer(context), MAIN.name, &action)
+        .await?
+        .success()
+        .map(drop)
 }
 
 fn retention(plan: &Plan) -> Duration {

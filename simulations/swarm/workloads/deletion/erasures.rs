@@ -17,7 +17,9 @@ use super::{CHUNKED_BYTES, INLINE_BYTES, member_disks, random_body, scatter, set
 use crate::swarm::expectations::{Expected, Operation, expect};
 use crate::swarm::properties::oracle::{Engine, Holdings};
 use crate::swarm::workloads::packing::COLD;
-use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Outcome, Plan, Property, Target};
+use crate::swarm::{
+    Activity, Call, Container, Context, Definition, Feature, Key, Outcome, Plan, Property, Target, backups,
+};
 use crate::world::World;
 use crate::world::canaries::{self, Canary};
 
@@ -330,7 +332,20 @@ impl Activity for Erasures {
                 result => result,
             }
         };
-        context.eventually(check).await
+        context.eventually(check).await?;
+        // The next phase searches the disks again. The restore point may have been pruned.
+        for erasure in &self.0 {
+            let requested_at = erasure.request.lock().as_ref().map(|request| request.sent_at);
+            if let Some(at) = requested_at
+                && context.plan().has(Feature::Backups)
+                && backups::restore_copy(context, &erasure.namespace(), at)
+                    .await
+                    .is_ok()
+            {
+                context.reached("backup from before an erasure restored");
+            }
+        }
+        Ok(())
     }
 
     async fn finish(&self, context: &Context) -> Result<(), String> {

@@ -34,7 +34,7 @@ pub enum Mode {
     Flaky,
     /// Every request fails with status 429.
     Paused,
-    /// Connections are refused.
+    /// Connections fail.
     Down,
     /// Like `Healthy`, but also accepts the events of [`POISON`] keys.
     Repaired,

@@ -24,7 +24,7 @@ pub const AUTH_KEY_ROTATION: Definition = Definition {
     percent: 6,
     requires: &[Feature::Sse],
     // Existing access keys and backups need the version of `auth.key` that the procedure removes.
-    excludes: &[Feature::AccessKeys, Feature::RegionOutage],
+    excludes: &[Feature::AccessKeys, Feature::FullRestore],
     activity: Some(|_| Arc::new(AuthKeyRotation)),
     ..Definition::DEFAULT
 };

@@ -10,7 +10,6 @@ use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
 use axum::http::StatusCode;
 use bytes::Bytes;
-use data_encoding::BASE64;
 use futures_util::future::join3;
 use serde_json::Value;
 
@@ -73,14 +72,11 @@ impl Event {
         let body = delivery.body.clone();
         let record = &body["Records"][0];
         if record.is_null() {
-            let value = body["value_base64"]
-                .as_str()
-                .and_then(|value| BASE64.decode(value.as_bytes()).ok());
             return Self {
                 delivery,
                 origin: text(&body["region"]),
                 timestamp: text(&body["hlc"]),
-                size: value.map(|value| value.len()),
+                size: body["value"].as_str().map(str::len),
             };
         }
         let object = &record["s3"]["object"];

@@ -13,7 +13,7 @@ use atoll_core::model::time::WallTime;
 use atoll_runtime::env::{ChunkError, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
 use atoll_storage::{Garbage, NodeChunks};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::chunks::ChunkReplicator;
 use crate::failure::chunk_failure;
@@ -21,6 +21,8 @@ use crate::failure::chunk_failure;
 /// Maximum delay before the first pass, so that a node that restarts frequently still collects
 /// garbage.
 const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(300);
+/// Interval at which a delayed pass checks whether the region has regained its quorums.
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Removes chunks that have been unreferenced for the grace period.
 pub struct GarbageCollector {
@@ -42,10 +44,10 @@ impl GarbageCollector {
     }
 
     async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
-        // Skip the pass while a group has no quorum. A pending proposal may still commit and
+        // Delay the pass while a group has no quorum. A pending proposal may still commit and
         // reference chunks that appear unreferenced.
-        if !self.groups.unreachable_nodes().without_quorum.is_empty() {
-            return Ok(());
+        while !self.groups.unreachable_nodes().without_quorum.is_empty() {
+            sleep(QUORUM_POLL_INTERVAL).await;
         }
         let on_progress = |done, total| activity.set_progress(done, Some(total));
         let collecting = self.collect_once(self.clock.latest_time(), on_progress);

@@ -3,6 +3,7 @@
 pub mod campaign;
 pub mod corpus;
 pub mod final_states;
+mod node_changes;
 pub mod params;
 pub mod run;
 pub mod scenarios;

@@ -107,6 +107,12 @@ pub enum ChurnKind {
     WipeDisk,
     /// Removes all nodes except one.
     Shrink,
+    /// Isolates a follower, and replaces all members with a node that the follower's configuration
+    /// does not list.
+    AbandonFollower,
+    /// Isolates the leader, and replaces all members with a node that the leader's configuration
+    /// lists.
+    AbandonLeader,
 }
 
 /// The parameters of one run.

@@ -7,7 +7,6 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use atoll_core::model::limits;
 use atoll_storage::FailedWrite;
 
 use crate::campaigns::splits::Case;
@@ -15,7 +14,10 @@ use crate::campaigns::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Of
 use crate::campaigns::splits::faults::LeaderFault::{Crash, Isolate};
 use crate::campaigns::{hubs, locks, packs, procedures, tickets};
 use crate::runner::campaign::{fault_params, on_all_cores, replay_seed, run_and_trace_failure, show_failure};
-use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, RunParams};
+use crate::runner::node_changes::{
+    self, with_default_raft_retention, with_fixed_membership, with_three_replicas, with_wiped_disks,
+};
+use crate::runner::params::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, RunParams};
 use crate::workload::Workload;
 use crate::world::traps::Effect::{CrashAfter, CrashBefore, DiskFull, Fail};
 use crate::world::traps::WritePoint::{Install, SplitCommit, SplitCopy};
@@ -30,7 +32,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 51] = [
+const SCENARIOS: [Scenario; 53] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -117,8 +119,23 @@ const SCENARIOS: [Scenario; 51] = [
     Scenario {
         name: "removal-with-one-replica",
         description: "nodes leave a region with one replica per partition, and detect their removal",
-        params: churn_with_one_replica,
+        params: node_changes::with_one_replica,
         must_reach: &["removed node served no requests"],
+    },
+    Scenario {
+        name: "abandoned-follower",
+        description: "with one replica per partition, all nodes that a removed node can query leave too",
+        params: || node_changes::abandonment(ChurnKind::AbandonFollower, 1),
+        must_reach: &["removed node has no member to query"],
+    },
+    Scenario {
+        name: "abandoned-leader",
+        description: "an isolated leader detects its removal although no voter is left to depose it",
+        params: || node_changes::abandonment(ChurnKind::AbandonLeader, DEFAULT_REPLICAS),
+        must_reach: &[
+            "all peers of a removed node replaced",
+            "removed node served no requests",
+        ],
     },
     Scenario {
         name: "unapplied-home-setting",
@@ -423,61 +440,6 @@ fn retries_across_home_moves() -> RunParams {
     params.workload.home_crash_percent = 0;
     params.workload.keyed_percent = 100;
     params.workload.disconnect_percent = 30;
-    params
-}
-
-/// Returns a fixed three-node run with the production Raft log retention.
-fn with_default_raft_retention(seed: u64) -> RunParams {
-    RunParams {
-        raft_entries_retained: limits::RAFT_ENTRIES_RETAINED,
-        ..with_fixed_membership(seed)
-    }
-}
-
-/// Returns a run with three nodes per region and no membership changes.
-fn with_fixed_membership(seed: u64) -> RunParams {
-    RunParams {
-        churn: None,
-        ..with_three_replicas(seed)
-    }
-}
-
-/// Returns a run with three nodes per region and three replicas per partition. Network partitions
-/// that halve a region are disabled, because the regression seeds predate that fault.
-fn with_three_replicas(seed: u64) -> RunParams {
-    let mut params = RunParams {
-        replicas: DEFAULT_REPLICAS,
-        ..RunParams::draw_with_nodes(seed, 3)
-    };
-    params.faults.split = 0;
-    params
-}
-
-/// Returns a three-node run in which membership changes wipe a node's disk and readmit the node.
-fn with_wiped_disks(seed: u64) -> RunParams {
-    let mut params = fault_params(seed, 3);
-    if let Some(churn) = &mut params.churn {
-        churn.only = Some(ChurnKind::WipeDisk);
-    }
-    params
-}
-
-/// Returns a run with frequent membership changes in a region whose only Raft group has one voter.
-fn churn_with_one_replica() -> RunParams {
-    let mut params = RunParams {
-        regions: 1,
-        replicas: 1,
-        partitions: 1,
-        churn: Some(Churn {
-            rate: 20,
-            growing_regions: 0,
-            grows_to: None,
-            only: None,
-        }),
-        duration: Duration::from_secs(25),
-        ..RunParams::draw_with_nodes(13, 3)
-    };
-    params.workload.clients = 2;
     params
 }
 

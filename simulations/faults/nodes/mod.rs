@@ -70,6 +70,8 @@ enum Step {
     LoseDisk(Site),
     /// Crashes a process and restarts it after a delay.
     Crash(Site),
+    /// Disconnects a machine from its region until the cluster is healed.
+    Isolate(Site),
     /// Takes a machine out of service.
     Retire(Site),
     Sleep(Duration),
@@ -213,6 +215,7 @@ impl NodeOperator {
         if world.configuration(unaware).is_some_and(lists_no_member)
             && let Some(operator) = operators.find(|operator| operator.region == unaware.region)
         {
+            world.recorder().reached("removed node has no member to query");
             operator.steps.push_back(Step::Retire(unaware));
         }
         Some(format!("{unaware} has not detected its removal"))
@@ -344,6 +347,12 @@ impl NodeOperator {
                 if world.is_up(site) {
                     world.crash(site, self.rng.below(CRASH_STEPS_MAX));
                     self.boots.push((world.now() + self.rng.around(DOWNTIME), site));
+                }
+            }
+            Step::Isolate(site) => {
+                for peer in world.machines_of(region).into_iter().filter(|peer| *peer != site) {
+                    world.fabric().set_blocked(site, peer, true);
+                    world.fabric().set_blocked(peer, site, true);
                 }
             }
             Step::Retire(site) => {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_core::model::consensus::NodeRole;
 use atoll_core::model::ids::RegionId;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 
 use super::{RegionOperator, Step};
 use crate::monitors::groups::BALANCED_NODES;
@@ -21,6 +22,8 @@ const DISK_LOSS_VOTERS_MIN: usize = 3;
 const NEW_CRASH_PERCENT: u64 = 25;
 /// Percentage of removals during which the node is down.
 const OFFLINE_REMOVAL_PERCENT: u64 = 25;
+/// Time in which leadership returns to the preferred node after a configuration reload.
+const REELECTION_TIME: Duration = Duration::from_secs(6);
 
 const ALL: [ChurnKind; 8] = [
     ChurnKind::Add,
@@ -102,6 +105,8 @@ impl Planner<'_> {
             ChurnKind::Replace => self.replace(),
             ChurnKind::WipeDisk => self.wipe_disk(),
             ChurnKind::Shrink => self.shrink(),
+            ChurnKind::AbandonFollower => self.abandon_follower(),
+            ChurnKind::AbandonLeader => self.abandon_leader(),
         };
         steps.unwrap_or_default().into()
     }
@@ -272,6 +277,46 @@ impl Planner<'_> {
             Step::Reconcile,
             Step::Done("wiped node readmitted"),
         ]);
+        Some(steps)
+    }
+
+    fn leader(&self) -> Option<Site> {
+        self.members().into_iter().find(|site| {
+            let handles = self.world.handles(*site);
+            handles.is_some_and(|handles| handles.groups.leads(SYSTEM_PARTITION))
+        })
+    }
+
+    fn abandon_follower(&self) -> Option<Vec<Step>> {
+        let leader = self.leader()?;
+        let follower = self.members().into_iter().find(|site| *site != leader)?;
+        self.abandon(follower)
+    }
+
+    fn abandon_leader(&self) -> Option<Vec<Step>> {
+        let machines = self.world.machines_of(self.operator.region);
+        let mut steps = vec![
+            Step::WriteConfig((1..=machines.len() as u64).collect()),
+            Step::AwaitRollout,
+            Step::Sleep(REELECTION_TIME),
+        ];
+        steps.extend(self.abandon(self.leader()?)?);
+        Some(steps)
+    }
+
+    /// Returns the steps that isolate and remove `site`, and then replace all of its peers.
+    fn abandon(&self, site: Site) -> Option<Vec<Step>> {
+        let mut peers = self.members();
+        peers.retain(|peer| *peer != site);
+        if peers.is_empty() {
+            return None;
+        }
+        let mut steps = vec![Step::Isolate(site), Step::SetRole(site, None), Step::Reconcile];
+        steps.extend(self.add_steps(*self.non_members().first()?));
+        for peer in peers {
+            steps.extend([Step::SetRole(peer, None), Step::Reconcile, Step::Retire(peer)]);
+        }
+        steps.push(Step::Done("all peers of a removed node replaced"));
         Some(steps)
     }
 

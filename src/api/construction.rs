@@ -76,6 +76,7 @@ impl EngineApi {
 impl EngineApiParts<'_> {
     fn security(&self) -> Security {
         Security {
+            access_keys: Arc::clone(&self.metadata.access_keys),
             residency: self.engines.residency().clone(),
             encrypts_at_rest: self.config.encryption.is_some(),
             access: Arc::clone(&self.state.access),

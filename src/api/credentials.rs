@@ -15,6 +15,7 @@ use atoll_core::model::security::{AccessKeyId, Grant, Principal, RateLimit, Role
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::Clock as _;
 use axum::http::{HeaderMap, header};
+use futures_util::future::BoxFuture;
 
 use crate::access::{self, CREDENTIALS_HINT, Caller};
 use crate::problem::{Code, Problem};
@@ -253,8 +254,31 @@ pub(super) async fn find_key<T>(
              try another region, or log in with auth.key",
         ));
     }
+    if !security.access_keys.groups.has_current_configurations() {
+        // A node that has restarted may have missed a revocation. An isolated node keeps serving.
+        let _ = refresh_keys(security).await;
+    }
     if let Some(found) = lookup() {
         return Ok(Some(found));
     }
+    if !security.access.is_revoked(id) {
+        refresh_keys(security).await?;
+    }
     Ok(Box::pin(access::wait_for_key(security, id, lookup)).await)
+}
+
+/// Fetches the region's key changes before credentials are rejected, which clients do not retry.
+///
+/// # Errors
+/// 503 if the node cannot reach the rest of its region.
+pub(super) fn refresh_keys(security: &Security) -> BoxFuture<'_, Result<(), Problem>> {
+    Box::pin(async move {
+        if security.access_keys.catch_up().await {
+            return Ok(());
+        }
+        Err(Problem::unavailable(
+            "this node does not recognize the credentials, but cannot reach the rest of its region \
+             and may have missed a new key: try again, or use another node",
+        ))
+    })
 }

@@ -74,6 +74,7 @@ pub struct ApiSettings {
 
 /// State for authentication, authorization and audit logging, which all protocols share.
 pub(crate) struct Security {
+    pub(crate) access_keys: Arc<AccessKeyAdmin>,
     pub(crate) access: Arc<AccessCatalog>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) rate_limiter: Arc<RateLimiter>,

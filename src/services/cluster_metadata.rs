@@ -71,7 +71,7 @@ impl ClusterMetadata {
             regions, settings_store, confirmations, executor, create_lock);
         let access_keys = component!(AccessKeyAdmin:
             node.{identity, clock, peers, groups, access, authorizer, conditions, namespaces, partitions},
-            replicas, sessions, iam);
+            replicas, sessions, confirmations, iam);
         let audit_heads = component!(AuditHeadPublisher: node.{identity, clock, database}, replicas, iam);
         let shares = Arc::default();
         let bandwidth = component!(BandwidthAllocator: node.{identity, peers, namespaces}, raft, shares);

@@ -107,24 +107,38 @@ impl Credentials {
         call
     }
 
-    /// Checks that no node of `regions` contradicts `expected`.
+    /// Checks that the nodes of `regions` do not contradict `expected`.
     async fn check(&self, context: &Context, regions: &[RegionId], expected: Access) {
+        let mut checks = Vec::new();
+        for region in regions {
+            checks.push(self.check_in(context, *region, expected));
+        }
+        join_all(checks).await;
+    }
+
+    async fn check_in(&self, context: &Context, region: RegionId, expected: Access) {
         let call = if context.rng().percent(S3_PERCENT) {
             self.s3_read()
         } else {
             self.native_read()
         };
         let mut replies = Vec::new();
-        for site in members(context, regions.to_vec()).await {
+        for site in members(context, vec![region]).await {
             replies.push(context.send(site, &call));
         }
-        for reply in join_all(replies).await {
-            if Access::of(&reply).is_some_and(|access| access != expected) {
-                context.violation(
-                    Property::Honesty,
-                    format!("access with key {} must be {expected:?}: {reply}", self.id),
-                );
-            }
+        let mut replies = join_all(replies).await;
+        // Nodes verify keys locally, so a node that was unreachable accepts a key until it catches up.
+        let tolerated = if expected == Access::Denied {
+            replies.len().saturating_sub(1) / 2
+        } else {
+            0
+        };
+        replies.retain(|reply| Access::of(reply).is_some_and(|access| access != expected));
+        if let Some(reply) = replies.get(tolerated) {
+            context.violation(
+                Property::Honesty,
+                format!("access with key {} must be {expected:?}: {reply}", self.id),
+            );
         }
     }
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
-use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::model::causality::SessionToken;
 use atoll_core::model::cluster::PeerNode;
@@ -92,19 +91,32 @@ impl Confirmations {
     pub async fn confirm_where_reachable(&self, deadline: Instant, admission: &Admission) {
         let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
         let change = &self.settings_token();
-        let is_reachable = |peer: &PeerRegion| {
-            peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
-                && !self.peers.connections(&peer.region()).is_empty()
-        };
         let confirming = broadcast(self.regions.all(), |region| async move {
             let mut retrier = RetryPolicy::REQUEST.start();
-            while self.peers.region(&region).is_none_or(|peer| is_reachable(peer))
-                && self.confirm_in(region, change, deadline).await.is_err()
-            {
+            while self.is_reachable(region) && self.confirm_in(region, change, deadline).await.is_err() {
                 retrier.pause().await;
             }
         });
         let _ = timeout_at(deadline, confirming.all()).await;
+    }
+
+    /// Returns the reachable regions in which a live node may not have applied the system records
+    /// that the token `change` covers.
+    pub async fn lagging_regions(&self, change: &SessionToken, deadline: Instant) -> Vec<RegionId> {
+        let mut regions = self.regions.all();
+        regions.retain(|region| self.is_reachable(*region));
+        let confirming = broadcast(regions, |region| async move {
+            let confirmed = timeout_at(deadline, self.confirm_in(region, change, deadline)).await;
+            (confirmed != Ok(Ok(()))).then_some(region)
+        });
+        confirming.responses().await.into_iter().flatten().collect()
+    }
+
+    fn is_reachable(&self, region: RegionId) -> bool {
+        self.peers.region(&region).is_none_or(|peer| {
+            peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
+                && !self.peers.connections(&region).is_empty()
+        })
     }
 
     async fn confirm_in(&self, region: RegionId, change: &SessionToken, deadline: Instant) -> Result<(), ()> {

@@ -14,6 +14,7 @@ use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions
 use atoll_cluster::tables::iam::{access_key_record, revocations_record};
 use atoll_coordinator::IamRecords;
 use atoll_coordinator::consistency::Sessions;
+use atoll_coordinator::namespaces::Confirmations;
 use atoll_coordinator::request::Replicas;
 use atoll_core::inject_bug;
 use atoll_core::model::causality::SessionToken;
@@ -46,6 +47,8 @@ const REVOCATION_INTERVAL: Duration = Duration::from_millis(100);
 const REVOCATIONS_PER_YIELD: usize = 16;
 /// Maximum wait for the changes covered by the caller's session token.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum wait for other nodes during a request. Shorter than the timeout of the CLI.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An access key as shown to operators.
 #[derive(Debug)]
@@ -89,6 +92,7 @@ pub struct AccessKeyAdmin {
     pub conditions: Arc<Conditions>,
     pub replicas: Arc<Replicas>,
     pub sessions: Arc<Sessions>,
+    pub confirmations: Arc<Confirmations>,
     pub iam: Arc<IamRecords>,
 }
 
@@ -112,9 +116,9 @@ impl AccessKeyAdmin {
         }
     }
 
-    /// Lists the access keys that `admin` manages, from this node's cache. If the node has not
-    /// caught up with the caller's session token, each key's `unconfirmed` list includes the local
-    /// region.
+    /// Lists the access keys that `admin` manages, from this node's cache. Each key's
+    /// `unconfirmed` list includes the regions in which a live node has not caught up with the
+    /// caller's session token.
     pub async fn list(
         &self,
         admin: &Grant,
@@ -127,6 +131,15 @@ impl AccessKeyAdmin {
         let _ = self.replicas.catch_up_with_region(scope).await;
         let waiting = self.sessions.wait_for_session(scope, session, None);
         let is_caught_up = session.is_empty() || timeout(SESSION_TIMEOUT, waiting).await.is_ok();
+        // A region acknowledges a change before its followers have applied the change.
+        let mut lagging = Vec::new();
+        if !is_caught_up {
+            lagging.push(self.identity.region);
+        } else if !session.is_empty() {
+            let deadline = Instant::now() + PEER_TIMEOUT;
+            lagging = Box::pin(self.confirmations.lagging_regions(session, deadline)).await;
+        }
+        inject_bug!(ConfirmAccessKeyEarly, lagging.clear());
         // Throttles after the waits above, which can release many requests at once.
         if let Some(admission) = admission {
             admission.throttle().await;
@@ -148,13 +161,16 @@ impl AccessKeyAdmin {
                 };
                 inject_bug!(ConfirmAccessKeyEarly, return None);
                 let has_all = cached.changes.iter().all(|change| watermark.covers(change));
-                (!has_all || region.has_auth_key_mismatch).then_some(region)
+                (!has_all || lagging.contains(&region.region) || region.has_auth_key_mismatch)
+                    .then_some(region)
             });
-            let local = (!is_caught_up).then_some(UnconfirmedKeyRegion {
-                region: self.identity.region,
-                is_reachable: true,
-                has_auth_key_mismatch: false,
-            });
+            let local = lagging
+                .contains(&self.identity.region)
+                .then_some(UnconfirmedKeyRegion {
+                    region: self.identity.region,
+                    is_reachable: true,
+                    has_auth_key_mismatch: false,
+                });
             AccessKeyView {
                 id,
                 unconfirmed: unconfirmed.flatten().chain(local).collect(),
@@ -162,6 +178,15 @@ impl AccessKeyAdmin {
             }
         })
         .collect()
+    }
+
+    /// Waits briefly until this node has the key changes that its region has committed. Returns
+    /// whether it has them.
+    pub async fn catch_up(&self) -> bool {
+        let catching_up = self
+            .replicas
+            .catch_up_with_region(PartitionScope::Partition(SYSTEM_PARTITION));
+        matches!(timeout(PEER_TIMEOUT, catching_up).await, Ok(Ok(())))
     }
 
     /// Creates an access key. The caller must have checked that `admin` may manage keys with this

@@ -115,8 +115,9 @@ impl KmsKeys {
     ) -> Result<Option<StoredKey>, RequestError> {
         let local = self.list(tenant, Some(name)).await?.into_iter().find(&matches);
         match local {
-            Some(key) => Ok(Some(key)),
-            None => Ok(self.current(tenant, Some(name)).await?.into_iter().find(matches)),
+            // A disabled key may have been enabled on another node.
+            Some(key) if !key.is_disabled => Ok(Some(key)),
+            _ => Ok(self.current(tenant, Some(name)).await?.into_iter().find(matches)),
         }
     }
 
@@ -127,7 +128,9 @@ impl KmsKeys {
         name: KmsKeyName,
         admission: &Admission,
     ) -> Result<(KmsKeyId, Secret), KmsError> {
-        let key = match self.find(tenant, name, |key| key.secret.is_some()).await? {
+        // A node that has missed a destruction would acknowledge an object that nobody can read.
+        let keys = self.current(tenant, Some(name)).await?;
+        let key = match keys.into_iter().find(|key| key.secret.is_some()) {
             Some(key) => key,
             None if name.as_str() == DEFAULT_KEY => self.create(tenant, name, admission).await?,
             None => return Err(KmsError::NotFound(name)),

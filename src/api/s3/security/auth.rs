@@ -33,6 +33,18 @@ pub(in crate::s3) struct Signer {
     /// grace period.
     attempt: usize,
     has_next: bool,
+    secrets: Freshness,
+}
+
+/// Whether a signature mismatch can be caused by a rotation that this node has not applied yet.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum Freshness {
+    /// No secrets were read, or the region has only one node.
+    #[default]
+    Current,
+    Cached,
+    /// No cached secret has matched, so the node catches up with its region and starts over.
+    Refreshed,
 }
 
 impl Signer {
@@ -40,6 +52,11 @@ impl Signer {
     /// with the current secret and there is another secret to try.
     fn try_next(&mut self) -> bool {
         let is_mismatch = self.holder.take().is_some();
+        if is_mismatch && !self.has_next && self.secrets == Freshness::Cached {
+            self.secrets = Freshness::Refreshed;
+            self.attempt = 0;
+            return true;
+        }
         self.attempt += 1;
         is_mismatch && std::mem::take(&mut self.has_next)
     }
@@ -90,6 +107,12 @@ impl SecretProvider {
                 )
             };
             let id = AccessKeyId::parse(access_key).ok_or_else(unknown_key)?;
+            let freshness = call.signer.lock().secrets;
+            if freshness == Freshness::Refreshed {
+                credentials::refresh_keys(security).await.map_err(S3Error::from)?;
+            } else if !security.access_keys.groups.is_single_node() {
+                call.signer.lock().secrets = Freshness::Cached;
+            }
             let lookup = || {
                 let now = security.clock.now();
                 security.access.signer(id, now, |secret| SecretKey::from(secret))

@@ -28,8 +28,6 @@ const ROUNDS: usize = 2;
 /// Number of buckets that are deleted through S3.
 const DELETED_BUCKETS: usize = 3;
 const PAUSE: Duration = Duration::from_secs(1);
-/// Maximum delay of a write after the start of its bucket's deletion, which takes a few round trips.
-const RACE_WINDOW: Duration = Duration::from_millis(500);
 
 /// A key that has been written once.
 struct Written {
@@ -146,13 +144,17 @@ async fn delete_bucket(context: &Context, bucket: Container) -> Result<(), Strin
     let upload = context
         .send(Target::Any, &with_query(&key, Method::POST, "uploads"))
         .await;
+    // A miss takes one round trip to the other regions, as does each step of the deletion.
+    let started = context.now();
+    context.send(region, &key.call(Method::GET).timeout(PAUSE)).await;
+    let round_trip = context.now() - started;
     let mut call = Call::delete(format!("/{}", bucket.name)).s3();
     if context.rng().percent(50) {
         // A disconnect cancels the request at a random step.
-        call = call.timeout(context.rng().up_to(RACE_WINDOW));
+        call = call.timeout(round_trip + context.rng().up_to(3 * round_trip));
     }
     let writing = async {
-        context.sleep(context.rng().up_to(RACE_WINDOW)).await;
+        context.sleep(context.rng().up_to(2 * round_trip)).await;
         Written::new(context, context.random_region(), &bucket).await
     };
     let (deletion, written) = join(Operation::send(context, region, &key, &call), writing).await;

@@ -11,7 +11,7 @@ use atoll_core::model::objects::ChunkId;
 use axum::http::Method;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{CHUNKED_BYTES, INLINE_BYTES, member_disks, random_body, scatter, set_versioning, with_query};
 use crate::swarm::expectations::{Expected, Operation, expect};
@@ -30,6 +30,7 @@ pub const ERASURES: Definition = Definition {
 
 /// The erased key or prefix.
 const SUBJECT: &str = "ann";
+const IDLE_CONSUMER_PERCENT: u64 = 70;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Exceeds the default quarantine period.
 const QUARANTINE: Duration = Duration::from_secs(8 * 24 * 3600);
@@ -133,7 +134,9 @@ impl Erasure {
         let call = match form {
             Form::Register => Call::put(format!("{records}/registers/{SUBJECT}")).body(canary.to_string()),
             Form::Member => Call::put(format!("{records}/sets/{SUBJECT}/{canary}")),
-            Form::Field => Call::put(format!("{records}/maps/{SUBJECT}/name")).body(canary.to_string()),
+            Form::Field => {
+                Call::put(format!("{records}/maps/{SUBJECT}/name")).json(&canary.to_string().into())
+            }
             Form::InlineObject => object
                 .call(Method::PUT)
                 .header("x-amz-tagging", format!("name={canary}"))
@@ -294,6 +297,18 @@ async fn write_survivor(context: &Context, region: RegionId, key: &Key, mut caus
     expect(context, &causes, Expected::Body(key.call(Method::GET), body));
 }
 
+/// Makes another namespace retain the logs. An erasure must then redact them, and must not wait.
+async fn store_idle_consumer(context: &Context) -> Result<(), String> {
+    let region = context.random_region();
+    let feed = context
+        .send_until_ok(region, &Call::get("/v1/data/bystander/changes?follow=false"))
+        .await?;
+    let checkpoint: Value = serde_json::from_str(feed.text().lines().next_back().unwrap_or_default())
+        .map_err(|_| feed.to_string())?;
+    let store = Call::put("/v1/data/bystander/consumers/idle").json(&json!({"cursor": checkpoint["cursor"]}));
+    context.send_until_ok(region, &store).await.map(drop)
+}
+
 struct Erasures([Erasure; 2]);
 
 impl Erasures {
@@ -314,6 +329,9 @@ impl Erasures {
 #[async_trait]
 impl Activity for Erasures {
     async fn prepare(&self, context: &Context) -> Result<(), String> {
+        if context.rng().percent(IDLE_CONSUMER_PERCENT) {
+            store_idle_consumer(context).await?;
+        }
         for erasure in &self.0 {
             Box::pin(erasure.prepare(context)).await?;
         }

@@ -43,6 +43,8 @@ const SHORT: Duration = Duration::from_secs(4);
 const LONG: Duration = Duration::from_secs(900);
 /// Bound on the difference between two correct clocks.
 const CLOCK_ERROR: Duration = Duration::from_millis(600);
+/// Time for every node to observe a corrected clock: one heartbeat window plus one check.
+const CLOCK_SYNC_TIME: Duration = Duration::from_secs(5);
 /// Time before the end of a period at which the data is read.
 const PROBE_LEAD: Duration = Duration::from_millis(300);
 
@@ -404,14 +406,16 @@ async fn write_with_ttl(context: &Context, ttl: Duration) -> Option<Canary> {
     let put = |ttl: Duration| Call::put(format!("{path}?ttl_seconds={}", ttl.as_secs()));
     let mut history = History::new(context, Key::register(RECORDS, &name));
     let canary = Canary::new(rng);
-    let first = history.send(context, put(ttl).body(canary.to_string())).await?;
+    let first = history
+        .send(context, put(ttl).json(&canary.to_string().into()))
+        .await?;
     history
         .expect_until(context, Call::get(path.as_str()), end_of(context, &first, ttl))
         .await;
     if ttl == SHORT && rng.percent(50) {
         context.sleep(rng.up_to(SHORT)).await;
         history.region = context.random_region();
-        let second = history.send(context, put(LONG).body("renewed")).await?;
+        let second = history.send(context, put(LONG).json(&"renewed".into())).await?;
         history
             .expect_until(context, Call::get(path.as_str()), end_of(context, &second, LONG))
             .await;
@@ -444,6 +448,12 @@ impl Activity for Ttls {
             Ok(())
         });
         try_join(short, long).await?;
+        if context.plan().has(Feature::ClockJumps) {
+            // A node without a majority of correct clocks hides values until it has observed the
+            // correction, because it cannot distinguish a fast clock from downtime.
+            context.healed().await;
+            context.sleep(CLOCK_SYNC_TIME).await;
+        }
         Ok(())
     }
 

@@ -18,11 +18,11 @@ pub const VERSIONS: Definition = Definition {
 };
 
 const BUCKET: &str = "versions";
-const KEYS: usize = 4;
+const KEYS: usize = 6;
 /// Number of pairs of concurrent writes.
 const PAIRS: usize = 8;
 const MARKERS_PERCENT: u64 = 25;
-const REMOVALS_PERCENT: u64 = 40;
+const REMOVALS_PERCENT: u64 = 50;
 /// Percentage of pairs that suspend versioning while they write.
 const SUSPENSIONS_PERCENT: u64 = 10;
 /// Upper limits for the time between a write and the removal of its version.

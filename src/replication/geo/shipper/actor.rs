@@ -62,7 +62,16 @@ impl Actor for ShipperActor {
         self.is_growth_announced.store(false, Ordering::Release);
         self.link.set_needs_resync(false);
         let interval = self.shared.replication.heartbeat_interval;
-        drop(myself.send_interval(interval, || ShipperMessage::Heartbeat));
+        let shipper = myself.clone();
+        // Unlike `send_interval`, this loop does not send every missed heartbeat after a suspension.
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(interval).await;
+                if shipper.cast(ShipperMessage::Heartbeat).is_err() {
+                    break;
+                }
+            }
+        });
         let peer = Arc::clone(&self.peer);
         let link = Arc::clone(&self.link);
         Ok(Shipper::new(myself, Arc::clone(&self.shared), peer, link))

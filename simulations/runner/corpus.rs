@@ -152,7 +152,7 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         }
         Mutation::ResumeWithoutRewind | Mutation::FeedIgnoresConflicts => params.has_feeds = true,
         Mutation::DecideLocksLocally | Mutation::EndLockByLocalClock => params = locks::params(seed),
-        Mutation::DeletePackWithoutSurvey | Mutation::SweepShardsInFlight => params = packs::params(seed),
+        Mutation::SweepShardsInFlight => params = packs::params(seed),
         Mutation::CheckOnlyRows => params = procedures::params(2 * seed - 1),
         Mutation::SweepUnknownShards => params = procedures::params(2 * seed),
         Mutation::SpendForeignRights | Mutation::CreateCounterAnywhere => params = tickets::params(seed),

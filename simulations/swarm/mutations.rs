@@ -10,9 +10,10 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         // Durability and permanent losses.
         Mutation::SkipShardAdoption => only(1, 1, &[Feature::LostCatalog]),
         Mutation::SkipColdAdoption => only(1, 1, &[Feature::LostCatalog, Feature::ColdTier]),
-        Mutation::ReportLostAsRemote | Mutation::CountListedShards | Mutation::SkipShardScrub => {
-            only(1, 1, &[Feature::LostStripe])
-        }
+        Mutation::DeletePackWithoutSurvey
+        | Mutation::ReportLostAsRemote
+        | Mutation::CountListedShards
+        | Mutation::SkipShardScrub => only(1, 1, &[Feature::LostStripe]),
         Mutation::DefaultToSingleParity => only(1, 3, &[Feature::ErasureCoding]),
         Mutation::IgnorePendingEncoding => only(1, 3, &[Feature::ExplicitScheme, Feature::BitRot]),
         Mutation::PreferSpaceToRedundancy => only(1, 4, &[Feature::LongOutage]),

@@ -15,7 +15,7 @@ use super::{DRILL, PackedObject, drill, holdings, random_members};
 use crate::swarm::properties::liveness::{check_redundancy, check_tolerance, skip_until};
 use crate::swarm::properties::oracle::{Engine, Holdings};
 use crate::swarm::workloads::packing::{COLD, WARM, content};
-use crate::swarm::{Call, Context, Definition, Feature, Key, losses};
+use crate::swarm::{Call, Context, Definition, Feature, Key, Property, losses};
 use crate::world::World;
 use crate::world::external::FileDamage;
 use crate::world::site::Site;
@@ -85,6 +85,7 @@ async fn lose_pack(context: &Context, class: &'static str) -> Result<(), String>
                 .eventually(|| check_reported(context, region, &object.key))
                 .await?;
             context.reached("lost object reported");
+            check_remains(context, region, &destroyed).await;
         }
     }
     object.delete(context).await
@@ -150,6 +151,18 @@ async fn check_repacked(
         "{region} does not replace the lost pack of {}",
         holdings.describe(chunk)
     ))
+}
+
+/// Checks that a region keeps a lost pack that an object needs, because its data may return.
+async fn check_remains(context: &Context, region: RegionId, destroyed: &BTreeSet<PackId>) {
+    context.sleep(QUIET_TIME).await;
+    let catalog = holdings(context, region).await.catalog;
+    if !destroyed.iter().any(|id| catalog.contains_key(id)) {
+        context.violation(
+            Property::Safety,
+            format!("{region} has deleted the remains of a lost object"),
+        );
+    }
 }
 
 async fn check_reported(context: &Context, region: RegionId, key: &Key) -> Result<(), String> {

@@ -85,7 +85,7 @@ fn check_copies(config: &RegionConfig, holdings: &Holdings) -> Result<(), String
         }
     }
     let mut active = holdings.catalog.values().filter(|pack| pack.is_active());
-    active.try_for_each(|pack| check_stripe(config.coding, holdings, pack))
+    active.try_for_each(|pack| check_pack(config.coding, holdings, pack))
 }
 
 /// Checks that every needed chunk survives `target` failures.
@@ -103,7 +103,10 @@ pub fn check_tolerance(holdings: &Holdings, target: usize) -> Result<(), String>
     }
 }
 
-fn check_stripe(coding: Coding, holdings: &Holdings, pack: &Pack) -> Result<(), String> {
+fn check_pack(coding: Coding, holdings: &Holdings, pack: &Pack) -> Result<(), String> {
+    if pack.tier == Tier::Cold && holdings.packs[&pack.id].cold_path.is_none() {
+        return Err(format!("the cold object of pack {} is missing", pack.id));
+    }
     let Some(stripe) = &pack.stripe else { return Ok(()) };
     let has_scheme = match coding {
         Coding::Fixed(scheme) => stripe.scheme == scheme,

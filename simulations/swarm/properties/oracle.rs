@@ -110,6 +110,9 @@ pub struct StoredPack {
     pub contents: PackContents,
     /// The path of the pack's object in the external store.
     pub cold_path: Option<String>,
+    /// Whether a catalog lists the pack as cold and active. Like corruption, the loss of its object
+    /// is unknown until a read, a scrub or a listing detects it.
+    is_presumed_cold: bool,
     /// Number of distinct shards that suffice to decode the pack.
     shards_needed: Option<usize>,
     /// The holders of each shard, by its index.
@@ -134,7 +137,9 @@ impl StoredPack {
             .values()
             .filter(|holders| **holders & !failed != 0)
             .count();
-        self.cold_path.is_some() || self.shards_needed.is_some_and(|needed| remaining >= needed)
+        self.is_presumed_cold
+            || self.cold_path.is_some()
+            || self.shards_needed.is_some_and(|needed| remaining >= needed)
     }
 }
 
@@ -221,6 +226,7 @@ impl Holdings {
             for pack in page {
                 after = Some(pack.id);
                 let stored = self.packs.entry(pack.id).or_default();
+                stored.is_presumed_cold |= pack.is_active() && pack.stripe.is_none();
                 stored.describe(pack.stripe.as_ref(), || {
                     catalog.contents(pack.id).unwrap_or_default()
                 });

@@ -248,6 +248,34 @@ impl Rollback {
         ..Self::ACROSS_SPLIT
     };
 
+    /// Restores a single-node region while the other region is unreachable.
+    pub const ISOLATED_NODE: Self = Self {
+        shape: 0,
+        are_peers_unreachable: true,
+        ..Self::ACROSS_SPLIT
+    };
+
+    /// Restores two of three nodes while the third node is down.
+    pub const ISOLATED_MAJORITY: Self = Self {
+        shape: 2,
+        are_intact_nodes_down: true,
+        ..Self::ACROSS_SPLIT
+    };
+
+    /// Returns the smallest run with this rollback, without other faults.
+    pub fn small_params(self, seed: u64) -> RunParams {
+        let (nodes, _, _) = SHAPES[self.shape];
+        RunParams {
+            nodes,
+            regions: if self.are_peers_unreachable { 2 } else { 1 },
+            replicas: DEFAULT_REPLICAS,
+            partitions: 2,
+            faults: Faults::default(),
+            rollback: Some(self),
+            ..params(seed)
+        }
+    }
+
     /// Runs the workload through the snapshots and restores. The caller heals the cluster.
     pub fn run(
         &self,

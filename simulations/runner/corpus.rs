@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 use atoll_core::model::mutation::Mutation;
 use strum::IntoEnumIterator as _;
 
+use crate::campaigns::rollback::Rollback;
 use crate::campaigns::splits::Case;
 use crate::campaigns::splits::faults::{AimedFault, LeaderFault};
-use crate::campaigns::{
-    departures, locks, lost_quorum, packs, procedures, regions, rollback, tickets, upgrades,
-};
+use crate::campaigns::{departures, locks, lost_quorum, packs, procedures, regions, tickets, upgrades};
 use crate::runner::campaign::{on_all_cores, run_and_trace_failure, show_failure};
 use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, RunParams};
 use crate::runner::run::run;
@@ -49,14 +48,6 @@ const MULTI_NODE_MUTATIONS: [Mutation; 14] = [
     Mutation::CheckpointBeforeApply,
 ];
 
-/// Bugs that show only when disks are restored from snapshots.
-const ROLLBACK_MUTATIONS: [Mutation; 4] = [
-    Mutation::SkipRollbackCheck,
-    Mutation::SkipRecovery,
-    Mutation::IgnoreDivergence,
-    Mutation::TrustDiskWithoutPeers,
-];
-
 /// Mutations tested in both single-node and multi-node regions, which use different code paths.
 const ANY_TOPOLOGY_MUTATIONS: [Mutation; 4] = [
     Mutation::HandOverWithoutDrain,
@@ -76,8 +67,8 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
     if let Some(selection) = mutations::selection(bug) {
         return Plan::draw(seed, &selection).params();
     }
-    if ROLLBACK_MUTATIONS.contains(&bug) {
-        return rollback::params(seed);
+    if let Some(rollback) = rollback_case(bug) {
+        return rollback.small_params(seed);
     }
     if matches!(
         bug,
@@ -184,6 +175,17 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         _ => {}
     }
     params
+}
+
+/// Returns the restore of disk snapshots that exposes `bug`, if any.
+fn rollback_case(bug: Mutation) -> Option<Rollback> {
+    match bug {
+        Mutation::TrustDiskWithoutPeers => Some(Rollback::ISOLATED_NODE),
+        Mutation::SkipRecovery | Mutation::SkipRollbackCheck | Mutation::IgnoreDivergence => {
+            Some(Rollback::ISOLATED_MAJORITY)
+        }
+        _ => None,
+    }
 }
 
 /// Returns the case of the split campaign that exposes `bug`, if any.

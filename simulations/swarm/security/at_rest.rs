@@ -103,6 +103,7 @@ async fn install_wrong_key(context: &Context, site: Site) {
     keys.install(ROOT_KEY, &original);
     context.reached("wrong root key installed");
     context.world(move |world| world.release(site)).await;
+    power_cycle(context, site).await;
 }
 
 /// Writes the marker as a value, a set member, a field name, object data and object metadata.

@@ -67,7 +67,7 @@ pub(super) fn abandonment(kind: ChurnKind, replicas: usize) -> RunParams {
     let mut params = RunParams {
         replicas,
         faults: Faults::default(),
-        duration: Duration::from_secs(50),
+        duration: Duration::from_secs(30),
         ..with_one_replica()
     };
     if let Some(churn) = &mut params.churn {

@@ -21,6 +21,7 @@ use crate::evidence::Moment;
 use crate::rng::Rng;
 
 const LATENCY_MAX: Duration = Duration::from_millis(4);
+const SLOWDOWN_MS_MAX: u64 = 80;
 /// Time after which the client abandons an attempt.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum delay of a delayed or duplicated write. It exceeds the duration of a leader election.
@@ -39,6 +40,8 @@ pub struct ExternalFaults {
     pub duplicated: u64,
     /// A download returns a flipped bit. An upload is rejected, because its signature covers the body.
     pub corrupted: u64,
+    /// Maximum additional latency of every request, which makes jobs overlap with other faults.
+    pub slowdown: Duration,
 }
 
 impl ExternalFaults {
@@ -50,6 +53,7 @@ impl ExternalFaults {
             delayed: rate(),
             duplicated: rate(),
             corrupted: rate(),
+            slowdown: Duration::from_millis(rng.sometimes(60, SLOWDOWN_MS_MAX)),
         }
     }
 }
@@ -378,6 +382,10 @@ impl ExternalStore {
     fn response_time(&self) -> Duration {
         let state = self.state();
         let is_slow = state.happens(state.faults.delayed, "external response was delayed");
-        state.rng.up_to(if is_slow { TIMEOUT } else { LATENCY_MAX })
+        state.rng.up_to(if is_slow {
+            TIMEOUT
+        } else {
+            LATENCY_MAX + state.faults.slowdown
+        })
     }
 }

@@ -42,6 +42,20 @@ impl Job {
         self.reports("an unreachable region")
     }
 
+    /// Returns the time of the restored state, unless the job warns that the time is unreliable.
+    pub fn restored_time(&self) -> Option<&str> {
+        if self.body["examples"]
+            .to_string()
+            .contains("a clock had been fast")
+        {
+            return None;
+        }
+        let description = self.body["message"]
+            .as_str()?
+            .strip_prefix("restored the state at ")?;
+        description.split(',').next()
+    }
+
     /// Returns whether the job failed because a request to the external store failed.
     pub fn has_target_error(&self) -> bool {
         self.reports("Generic S3 error")

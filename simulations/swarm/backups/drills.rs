@@ -109,12 +109,12 @@ impl Activity for Outage {
             source: MAIN.container(Kind::Namespace),
             region,
             at: None,
-            cut: Cut {
-                local,
-                ..Cut::default()
-            },
         };
-        copy.run(context).await?.success()?;
+        let cut = Cut {
+            local,
+            ..Cut::default()
+        };
+        copy.run(context, move |_| cut).await?.success()?;
         context.reached("restored while a region was down");
         context
             .world(move |world| {

@@ -24,6 +24,8 @@ const COMMAND_PAUSE: Duration = Duration::from_secs(4);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// A node without peers follows small clock steps (decision 0100), which add up to less than this.
 const CLOCK_STEPS_MAX: Duration = Duration::from_secs(1800);
+/// A backup does not detect timestamps that are ahead by less than the interval between its rounds.
+const UNDETECTED_SKEW: Duration = Duration::from_millis(3500);
 const KEYS_PER_REGION: u64 = 3;
 const DELETES_PERCENT: u64 = 20;
 const VERSIONED_PERCENT: u64 = 30;
@@ -137,12 +139,23 @@ impl Routine {
         }
     }
 
-    /// Returns the writes that the restore point `at` contains.
-    fn cut_at(&self, context: &Context, at: &str) -> Cut {
-        // Timestamps from wrong clocks have no relation to the true time.
-        let Some(margin) = clock_margin(context) else {
-            return Cut::default();
-        };
+    /// Returns the writes that a restore to the time `at` must and may contain.
+    fn expected_at(&self, context: &Context, at: &str, job: &Job) -> Cut {
+        if let Some(margin) = clock_margin(context) {
+            return self.cut_at(at, margin);
+        }
+        // A slow clock dates later writes before the restore point, and no machine has the true time
+        // if all clocks are wrong.
+        match job.restored_time() {
+            Some(time) if !context.plan().has(Feature::ClusterClockJumps) => Cut {
+                local: self.cut_at(time, UNDETECTED_SKEW).local,
+                ..Cut::default()
+            },
+            _ => Cut::default(),
+        }
+    }
+
+    fn cut_at(&self, at: &str, margin: Duration) -> Cut {
         let samples = self.samples.lock();
         let before = samples.range(..at.to_owned()).next_back();
         let since = before
@@ -169,7 +182,6 @@ impl Routine {
             source,
             region,
             at: None,
-            cut: *self.archived.lock(),
         }
     }
 
@@ -200,10 +212,11 @@ impl Routine {
         };
         let copy = RestoredCopy {
             at: Some(point.clone()),
-            cut: self.cut_at(context, &point),
             ..self.newest_copy(context, self.backup.container(random_kind(context)))
         };
-        let job = copy.run(context).await?;
+        let job = copy
+            .run(context, |job| self.expected_at(context, &point, job))
+            .await?;
         if job.has_succeeded() {
             context.reached("listed restore point restored");
             return Ok(());
@@ -230,7 +243,8 @@ impl Routine {
                 continue;
             }
             let copy = self.newest_copy(context, self.backup.container(random_kind(context)));
-            if let Ok(job) = copy.run(context).await
+            let cut = *self.archived.lock();
+            if let Ok(job) = copy.run(context, move |_| cut).await
                 && job.reports("would delete or overwrite")
             {
                 context.violation(
@@ -319,7 +333,11 @@ impl Activity for Routine {
                 .await?
                 .success()?;
         }
-        self.archived.lock().remote = converged_at;
+        let cut = Cut {
+            local: converged_at,
+            remote: converged_at,
+            end: None,
+        };
         let mut sources = context.containers();
         sources.retain(|source| {
             source.name == "objects" && source.placement.as_deref() == self.backup.placement
@@ -327,7 +345,10 @@ impl Activity for Routine {
         sources.extend([Kind::Namespace, Kind::Bucket].map(|kind| self.backup.container(kind)));
         for source in sources {
             let copy = self.newest_copy(context, source);
-            context.eventually(|| copy.run(context)).await?.success()?;
+            context
+                .eventually(|| copy.run(context, move |_| cut))
+                .await?
+                .success()?;
         }
         for _ in 0..FINAL_RESTORES {
             context

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::time::Duration;
 
 use atoll_core::format::keys::{ReferenceKey, Referrer, RowKey, chunks};
 use atoll_core::model::ids::RegionId;
@@ -11,7 +10,7 @@ use atoll_core::model::objects::{ChunkId, PackId};
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use axum::http::Method;
 
-use super::{DRILL, PackedObject, drill, holdings, random_members};
+use super::{DRILL, PackedObject, QUIET_TIME, drill, holdings, random_members};
 use crate::swarm::properties::liveness::{check_redundancy, check_tolerance, skip_until};
 use crate::swarm::properties::oracle::{Engine, Holdings};
 use crate::swarm::workloads::packing::{COLD, WARM, content};
@@ -50,8 +49,6 @@ pub const LONG_OUTAGE: Definition = Definition {
     ..DRILL
 };
 
-/// Time in which an idle region applies and syncs its last changes.
-const QUIET_TIME: Duration = Duration::from_secs(3);
 /// Disk usage during a long outage. A narrower scheme still fits.
 const USED_PERCENT: u64 = 73;
 

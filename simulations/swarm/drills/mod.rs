@@ -5,6 +5,7 @@ pub mod lost_data;
 pub mod reports;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_core::model::ids::RegionId;
@@ -22,6 +23,9 @@ const DRILL: Definition = Definition {
     requires: &[Feature::ErasureCoding],
     ..Definition::DEFAULT
 };
+
+/// Time in which an idle region applies and packs its last changes.
+const QUIET_TIME: Duration = Duration::from_secs(3);
 
 type Steps = fn(&Context) -> BoxFuture<'_, Result<(), String>>;
 
@@ -64,6 +68,8 @@ impl PackedObject {
             ..Container::bucket(context.name)
         };
         context.create(bucket).await?;
+        // Keeps earlier uploads out of the pack.
+        context.sleep(QUIET_TIME).await;
         let key = Key::object(context.name, "packed");
         let region = context.random_region();
         packing::store(context, region, &key, class).await?;

@@ -99,6 +99,16 @@ impl ReplicaTeardowns {
         self.diverged().iter().any(|(diverged, _)| *diverged == group)
     }
 
+    /// Returns whether the replica has diverged from `leader`, or is being dropped after a divergence.
+    pub(super) fn awaits_replacement(&self, group: GroupId, leader: StoredVote) -> bool {
+        let divergence = self
+            .groups
+            .lock()
+            .get(&group)
+            .and_then(|teardown| teardown.divergence);
+        divergence.is_some_and(|known| known.is_resolved || known.leader == leader)
+    }
+
     /// Records that the log of `leader` conflicts with the local replica.
     pub(super) fn on_diverged(&self, group: GroupId, leader: StoredVote) {
         self.update(group, |ReplicaTeardown { divergence, .. }| {
@@ -164,6 +174,7 @@ mod tests {
             let teardowns = ReplicaTeardowns::new(layouts[0]);
             if has_diverged {
                 teardowns.on_diverged(group, leader);
+                assert!(teardowns.awaits_replacement(group, leader));
                 teardowns.update(group, |found| {
                     found.divergence.as_mut().unwrap().is_resolved = true;
                 });

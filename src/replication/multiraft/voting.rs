@@ -90,6 +90,10 @@ impl VotePolicy for Voting {
         });
     }
 
+    fn awaits_replacement(&self, group: GroupId, leader: StoredVote) -> bool {
+        self.teardowns.awaits_replacement(group, leader)
+    }
+
     fn on_diverged(&self, group: GroupId, leader: StoredVote) {
         self.teardowns.on_diverged(group, leader);
     }

@@ -128,6 +128,10 @@ impl VotePolicy for StubEnvironment {
 
     fn on_diverged(&self, _: GroupId, _: StoredVote) {}
 
+    fn awaits_replacement(&self, _: GroupId, _: StoredVote) -> bool {
+        false
+    }
+
     fn on_group_start(&self, _: GroupId, _: Option<LeaderEpoch>) {}
 
     fn observe_epoch(&self, _: GroupId, _: LeaderEpoch) {}

@@ -163,6 +163,10 @@ pub trait VotePolicy: Send + Sync + 'static {
 
     /// Records that the log of `leader` conflicts with an entry that this node has committed.
     fn on_diverged(&self, group: GroupId, leader: StoredVote);
+
+    /// Returns whether a reported divergence will cause the replica to be dropped, so that it must
+    /// not accept entries from `leader`.
+    fn awaits_replacement(&self, group: GroupId, leader: StoredVote) -> bool;
 }
 
 /// The outcome of a vote that the vote policy allowed.

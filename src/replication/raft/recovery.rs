@@ -155,7 +155,9 @@ impl Group {
                 .any(|local| are_on_different_branches(*local, id.rank()))
         };
         let mut ids = ids.chain(snapshot.iter().filter_map(|remote| remote.last));
-        if drops_changes || ids.any(conflicts) {
+        // After the merge, a snapshot no longer reveals the divergence. If the replica accepted it,
+        // the leader would count entries that the pending drop then deletes.
+        if drops_changes || ids.any(conflicts) || self.policy.awaits_replacement(self.id, leader) {
             self.policy.on_diverged(self.id, leader);
             return Err(GroupRpcError(
                 "the replica has diverged and is being replaced".to_owned(),

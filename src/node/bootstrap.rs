@@ -278,6 +278,8 @@ async fn convert_to_multi_node(
         },
     };
     let mut set = WriteSet::new();
+    // A full node must still start after nodes were added to its configuration.
+    set.mark_essential();
     set.put(Family::Meta, &meta::bootstrap(), &encode_bootstrap(&state));
     for group in Layout::new(identity.partitions, SplitLevel::default()).groups() {
         set.put(Family::Raft, &raft::purged(group), &encode_log_id(&first));

@@ -111,6 +111,8 @@ impl PauseTable {
             "link paused or resumed by an operator"
         );
         let mut set = WriteSet::new();
+        // The logs for a paused link can fill the disk, and resuming the link releases them.
+        set.mark_urgent();
         set.put(Family::Meta, &meta::paused_link(&region), &encode_pause(&pause));
         let written = self.database.submit(set, Durability::Synced);
         if let Some(peer) = self.peers.region(&region) {

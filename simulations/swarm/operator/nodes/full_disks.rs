@@ -120,6 +120,16 @@ async fn free_space(context: &Context, site: Site) -> Result<(), String> {
         configuration::edit(context, |_| {}).await;
         configuration::reload(context, site).await?;
     }
+    let peer = context.regions().into_iter().find(|peer| *peer != region);
+    if let Some(peer) = peer {
+        let reply = context
+            .send(site, &Call::post(format!("/v1/cluster/links/{peer}/resume")))
+            .await;
+        // Injected disk errors can exhaust the reserve too.
+        if reply.text().contains("disk full") && context.params().faults.disk_full == 0 {
+            return Err(reply.to_string());
+        }
+    }
     for key in &deleted_keys() {
         let delete = || async move { context.write(region, key, None, Level::Local).await.success() };
         let reply = context.eventually(delete).await?;

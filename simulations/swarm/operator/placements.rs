@@ -30,10 +30,12 @@ pub const RECREATE_PLACEMENTS: Definition = Definition {
 };
 
 const PAUSE: Duration = Duration::from_millis(200);
+/// Number of changes that are attempted even if faults delay the first until the run heals.
+const ROUNDS_MIN: u32 = 4;
 /// Percentage of changes that the operator starts with `--no-wait` and then reverses.
 const REVERSED_PERCENT: u64 = 40;
 /// Approximate duration of a change, so that a reversal can arrive at any step.
-const REVERSAL_DELAY_MAX: Duration = Duration::from_secs(3);
+const REVERSAL_DELAY_MAX: Duration = Duration::from_secs(5);
 /// The placement that is re-created, and its only namespace.
 const TEMPORARY: &str = "temporary";
 const DRAFTS: &str = "drafts";
@@ -90,6 +92,23 @@ fn members(world: &World) -> Option<Vec<RegionId>> {
     Some(latest.placement(&NAME.parse().ok()?)?.linked().collect())
 }
 
+/// Waits for at most `limit` until an engine has sealed `region`. A cancellation then races with the
+/// last steps of the removal.
+async fn wait_until_sealed(context: &Context, region: RegionId, limit: Duration) {
+    let deadline = context.now() + limit;
+    let is_sealed = move |world: &mut World| {
+        let sites = world.sites_of(region).into_iter();
+        sites
+            .flat_map(|site| world.engines(site))
+            .any(|engine| engine.peers.list().is_sealed(&region))
+    };
+    while context.now() < deadline {
+        if context.world(is_sealed).await {
+            return context.reached("removal from a placement canceled at its last step");
+        }
+    }
+}
+
 #[derive(Default)]
 struct Changes {
     /// The latest command for each region, if it succeeded.
@@ -115,7 +134,11 @@ impl Changes {
         context.ledger().mark_outside(region);
         let call = change.call(NAME, region);
         if context.rng().percent(REVERSED_PERCENT) && context.send(Target::Any, &call).await.is_success() {
-            context.sleep(context.rng().up_to(REVERSAL_DELAY_MAX)).await;
+            let delay = context.rng().up_to(REVERSAL_DELAY_MAX);
+            match change {
+                Change::Add => context.sleep(delay / 2).await,
+                Change::Remove => wait_until_sealed(context, region, delay).await,
+            }
             context.reached("placement change reversed");
             change = change.reverse();
         }
@@ -139,7 +162,9 @@ impl Changes {
 impl Activity for Changes {
     async fn run(&self, context: &Context) -> Result<(), String> {
         let mut known = Vec::new();
-        while context.pause(PAUSE).await {
+        let mut rounds = 0;
+        while context.pause(PAUSE).await || rounds < ROUNDS_MIN {
+            rounds += 1;
             if let Some(members) = context.world(|world| members(world)).await {
                 self.check_effects(context, &members);
                 known = members;

@@ -367,6 +367,17 @@ async fn heartbeats_carry_leadership_changes_and_replicated_closed_timestamp() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn missed_heartbeats_are_not_sent_after_a_suspension() {
+    let node = TestNode::start(1, &[("eu", 1)]).await;
+    let mut link = TestShipper::start(&node, "eu-1", Vec::new()).await;
+    assert!(link.heartbeat().await.is_some(), "expected the initial heartbeat");
+    let shared = ShipperShared::new(&node.handles, &node.partitions);
+    tokio::time::advance(shared.replication.heartbeat_interval * 20).await;
+    assert!(link.heartbeat().await.is_some());
+    assert_eq!(link.heartbeat().await, None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn stalled_closed_timestamp_causes_no_extra_heartbeats() {
     let node = TestNode::start(3, &[("eu", 1)]).await;
     let mut link = TestShipper::start(&node, "eu-1", Vec::new()).await;

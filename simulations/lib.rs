@@ -118,9 +118,6 @@ struct Arguments {
     /// Upgrade and downgrade nodes, and finalize the upgrade.
     #[arg(long, group = "campaign")]
     upgrades: bool,
-    /// Replace all nodes in turn, or restore a majority from snapshots, in a region with objects.
-    #[arg(long, group = "campaign")]
-    procedures: bool,
     /// Pass objects between regions through conditional writes, with hubs and placements.
     #[arg(long, group = "campaign")]
     handoffs: bool,
@@ -187,7 +184,6 @@ pub fn main() -> ExitCode {
         (arguments.handoffs, Campaign::Handoffs),
         (arguments.locks, Campaign::Locks),
         (arguments.packs, Campaign::Packs),
-        (arguments.procedures, Campaign::Procedures),
         (arguments.upgrades, Campaign::Upgrades),
         (arguments.tickets, Campaign::Tickets),
         (arguments.departures, Campaign::Departures),

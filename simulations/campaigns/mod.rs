@@ -6,7 +6,6 @@ pub mod hubs;
 pub mod locks;
 pub mod lost_quorum;
 pub mod packs;
-pub mod procedures;
 pub mod regions;
 pub mod rollback;
 pub mod secondaries;

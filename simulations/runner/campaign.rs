@@ -12,7 +12,7 @@ use atoll_core::model::mutation::Mutation;
 use parking_lot::Mutex;
 
 use crate::campaigns::{
-    departures, handoffs, locks, lost_quorum, packs, procedures, regions, rollback, splits, tickets, upgrades,
+    departures, handoffs, locks, lost_quorum, packs, regions, rollback, splits, tickets, upgrades,
 };
 use crate::evidence::Violation;
 use crate::runner::params::RunParams;
@@ -166,8 +166,6 @@ pub enum Campaign<'a> {
     Handoffs,
     /// Erasure coding, repair and tiering under crashes and lost shards.
     Packs,
-    /// Node replacements and snapshot restores in a region with objects.
-    Procedures,
     /// Rolling upgrades and downgrades.
     Upgrades,
 }
@@ -187,7 +185,6 @@ impl Campaign<'_> {
             Self::Handoffs => handoffs::params(seed),
             Self::Locks => locks::params(seed),
             Self::Packs => packs::params(seed),
-            Self::Procedures => procedures::params(seed),
             Self::Upgrades => upgrades::params(seed),
             Self::Tickets => tickets::params(seed),
             Self::Departures => departures::params(seed),
@@ -207,7 +204,6 @@ impl Campaign<'_> {
             Self::Handoffs => (&handoffs::REQUIRED, handoffs::CYCLE),
             Self::Locks => (&locks::REQUIRED, locks::SEEDS_THAT_REACH_ALL),
             Self::Packs => (&packs::REQUIRED, packs::SEEDS_THAT_REACH_ALL),
-            Self::Procedures => (&procedures::REQUIRED, procedures::SEEDS_THAT_REACH_ALL),
             Self::Upgrades => (&upgrades::REQUIRED, upgrades::SEEDS_THAT_REACH_ALL),
             Self::Tickets => (&tickets::REQUIRED, tickets::SEEDS_THAT_REACH_ALL),
             Self::Departures => (&departures::REQUIRED, departures::SEEDS_THAT_REACH_ALL),

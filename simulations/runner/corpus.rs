@@ -10,7 +10,7 @@ use strum::IntoEnumIterator as _;
 use crate::campaigns::rollback::Rollback;
 use crate::campaigns::splits::Case;
 use crate::campaigns::splits::faults::{AimedFault, LeaderFault};
-use crate::campaigns::{departures, locks, lost_quorum, packs, procedures, regions, tickets, upgrades};
+use crate::campaigns::{departures, locks, lost_quorum, packs, regions, tickets, upgrades};
 use crate::runner::campaign::{on_all_cores, run_and_trace_failure, show_failure};
 use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, RunParams};
 use crate::runner::run::run;
@@ -144,8 +144,6 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         Mutation::ResumeWithoutRewind | Mutation::FeedIgnoresConflicts => params.has_feeds = true,
         Mutation::DecideLocksLocally | Mutation::EndLockByLocalClock => params = locks::params(seed),
         Mutation::SweepShardsInFlight => params = packs::params(seed),
-        Mutation::CheckOnlyRows => params = procedures::params(2 * seed - 1),
-        Mutation::SweepUnknownShards => params = procedures::params(2 * seed),
         Mutation::SpendForeignRights | Mutation::CreateCounterAnywhere => params = tickets::params(seed),
         // Every fourth seed has a rollback.
         Mutation::InheritLostRights => params = tickets::params(4 * seed),

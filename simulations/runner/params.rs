@@ -12,7 +12,6 @@ use atoll_core::model::limits;
 
 use crate::campaigns::departures::Departure;
 use crate::campaigns::hubs;
-use crate::campaigns::procedures::Procedure;
 use crate::campaigns::rollback::Rollback;
 use crate::campaigns::splits::faults::AimedFault;
 use crate::campaigns::tickets::Sale;
@@ -180,8 +179,6 @@ pub struct RunParams {
     pub has_placement: bool,
     /// Replaces the usual workload and checkers with those of [`crate::campaigns::packs`].
     pub has_packs: bool,
-    /// Replaces the usual workload and checkers with those of [`crate::campaigns::procedures`].
-    pub procedure: Option<Procedure>,
     /// Whether the nodes start with the previous release, and [`crate::campaigns::upgrades`] upgrades them.
     pub is_upgrade: bool,
     /// Whether [`crate::campaigns::splits`] generated the run.
@@ -250,7 +247,6 @@ impl RunParams {
             has_handoffs: false,
             has_placement: false,
             has_packs: false,
-            procedure: None,
             is_upgrade: false,
             is_split_campaign: false,
             swarm: None,

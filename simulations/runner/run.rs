@@ -179,7 +179,6 @@ fn options(params: &RunParams) -> String {
     }
     let option = match params.rollback {
         _ if params.is_split_campaign => "--splits",
-        _ if params.procedure.is_some() => "--procedures",
         _ if params.is_upgrade => "--upgrades",
         _ if params.joining_regions > 0 => "--regions",
         _ if params.has_handoffs => "--handoffs",
@@ -203,9 +202,6 @@ struct Operators {
 
 /// Runs the workload of a run that has its own checks, and returns the number of operations.
 fn run_own_workload(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> Option<usize> {
-    if let Some(procedure) = params.procedure {
-        return Some(procedure.run(params, world, chaos));
-    }
     match (params.departure, params.sale) {
         (Some(departure), _) => Some(departure.run(params, world, chaos)),
         (_, Some(sale)) => Some(sale.run(params, world, chaos)),

@@ -7,13 +7,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use atoll_core::model::mutation::Mutation;
 use atoll_storage::FailedWrite;
 
 use crate::campaigns::splits::Case;
 use crate::campaigns::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Offline};
 use crate::campaigns::splits::faults::LeaderFault::{Crash, Isolate};
-use crate::campaigns::{hubs, locks, packs, procedures, tickets};
+use crate::campaigns::{hubs, locks, packs, tickets};
 use crate::runner::campaign::{fault_params, on_all_cores, replay_seed, run_and_trace_failure, show_failure};
+use crate::runner::corpus;
 use crate::runner::node_changes::{
     self, with_default_raft_retention, with_fixed_membership, with_three_replicas, with_wiped_disks,
 };
@@ -342,14 +344,14 @@ const SCENARIOS: [Scenario; 53] = [
     Scenario {
         name: "nodes-replaced-in-turn",
         description: "each node is wiped as soon as the safety check allows it, and no object is lost",
-        params: || procedures::params(1),
-        must_reach: &[procedures::DELAYED],
+        params: || corpus::params(1, 3, Mutation::SettleBeforeRebuild),
+        must_reach: &["working node replaced"],
     },
     Scenario {
         name: "pack-catalog-rolled-back",
         description: "two of three data directories are restored, and the newer stripes are adopted",
-        params: || procedures::params(2),
-        must_reach: &[procedures::UNLISTED],
+        params: || corpus::params(1, 3, Mutation::SweepUnknownShards),
+        must_reach: &["majority restored from snapshots"],
     },
     Scenario {
         name: "ticket-sale",

@@ -18,7 +18,8 @@ use super::machines::REPLACEMENT_TIME;
 use super::{ATTEMPTS_MAX, Claim, PAUSE, Repeated, commands, machines, members, membership};
 use crate::evidence::Moment;
 use crate::runner::params::DEFAULT_REPLICAS;
-use crate::swarm::{Context, Definition, losses};
+use crate::swarm::workloads::packing;
+use crate::swarm::{Context, Definition, Feature, Key, losses};
 use crate::world::disk::DiskImage;
 use crate::world::site::Site;
 use crate::world::{Membership, World};
@@ -60,6 +61,8 @@ pub const LOSE_MAJORITY: Definition = Definition {
 
 /// Interval between checks for a moment without unreplicated writes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time in which a region encodes a new object and releases its replicas.
+const PACKING_TIME: Duration = Duration::from_secs(4);
 /// Percentage of restores in which the intact nodes start later, so that the older state prevails.
 const LATE_START_PERCENT: u64 = 50;
 
@@ -222,7 +225,19 @@ async fn restore_majority(context: &Context, region: RegionId) -> Result<(), Str
     if !context.rng().percent(LATE_START_PERCENT) {
         late.clear();
     }
+    let is_packing = context.plan().has(Feature::ErasureCoding) && context.plan().has(Feature::Objects);
+    if is_packing {
+        // The snapshots contain this object, but not the stripe that replaces its replicas.
+        let key = Key::object(
+            "objects",
+            &format!("unpacked-{}", context.now().elapsed().as_millis()),
+        );
+        packing::store(context, region, &key, packing::WARM).await?;
+    }
     let images = take_snapshots(context, restored.clone()).await;
+    if is_packing {
+        context.sleep(PACKING_TIME).await;
+    }
     let _loss = losses::planned(context).await;
     if !kill_when_replicated(context, &restored).await {
         return Ok(());

@@ -31,6 +31,8 @@ pub const LOST_COLD_OBJECT: Definition = Definition {
 };
 
 pub const LOST_MANIFEST: Definition = Definition {
+    fits: |shape| shape.nodes <= 3,
+    excludes: &[Feature::ExplicitScheme, Feature::ChangeCoding],
     activity: Some(|_| drill(|context| Box::pin(lose_manifest(context)))),
     ..DRILL
 };
@@ -178,6 +180,16 @@ async fn check_reported(context: &Context, region: RegionId, key: &Key) -> Resul
 
 /// Destroys the chunk list of a large object. The space of another object must still return.
 async fn lose_manifest(context: &Context) -> Result<(), String> {
+    // A larger region also stores the manifest in a stripe.
+    let is_small = |world: &mut World| {
+        world
+            .regions()
+            .iter()
+            .all(|region| world.members_of(*region).len() <= 3)
+    };
+    if !context.world(is_small).await {
+        return Ok(());
+    }
     let other = PackedObject::create(context, WARM).await?;
     let region = other.region;
     let key = Key::object(context.name, "large");

@@ -16,9 +16,8 @@ use crate::erasure_coding::region::PackRegion;
 use crate::erasure_coding::sweeper::list_shards;
 use crate::tiering::cold_scrubber::ColdScrubber;
 
-/// Limits scrubbing to 1/16 of the disks' time, like the scrubbing of replicas. The maximum keeps
-/// one stalled read from suspending the scrubber.
-const THROTTLE: Throttle = Throttle::new(15).at_most(Duration::from_secs(10));
+/// Limits scrubbing to 1/16 of the disks' time, like the scrubbing of replicas.
+const THROTTLE: Throttle = Throttle::new(15);
 /// Interval at which the chunk store adapts to changed disks.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
 

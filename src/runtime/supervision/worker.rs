@@ -10,11 +10,15 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::supervision::activity::Activity;
-use crate::supervision::policy::Failure;
+use crate::supervision::policy::{External, Failure};
 use crate::supervision::status::ActivityState;
 
 /// Maximum delay between runs. Ten years is effectively forever, but cannot overflow an `Instant`.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// Delay after an external failure, up to the interval. Lets an hourly job resume after an election.
+const EXTERNAL_RETRY: Backoff = Backoff::new(Duration::from_secs(2), DELAY_MAX);
+/// Maximum pause between two steps of a run. A longer step has been prolonged by an outage.
+const STEP_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// A periodic job. Runs never overlap, and shutdown cancels a run at its current `await`.
 ///
@@ -75,7 +79,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Waits for `interval` before the first run and after each run, whether or not it succeeds.
+    /// Waits for `interval` before the first run and after each run. A run that fails for an
+    /// external reason is repeated sooner, with a backoff.
     pub const fn every(interval: Duration) -> Self {
         Self {
             interval,
@@ -157,6 +162,9 @@ impl Schedule {
                 errors.saturating_add(1)
             };
             due = match result {
+                Err(failure) if failure.is::<External>() => self
+                    .next_due(due, started)
+                    .min(after(EXTERNAL_RETRY.delay(errors))),
                 Ok(Next::Scheduled) | Err(_) => self.next_due(due, started),
                 Ok(Next::After(delay)) => after(delay),
                 Ok(Next::Throttled(delay)) => {
@@ -223,8 +231,8 @@ impl Throttle {
         started.elapsed().saturating_mul(self.factor).min(self.pause_max)
     }
 
-    /// Sleeps for [`Self::delay`].
+    /// Sleeps for [`Self::delay`], but for at most ten seconds.
     pub async fn pause(self, started: Instant) {
-        sleep(self.delay(started)).await;
+        sleep(self.delay(started).min(STEP_PAUSE_MAX)).await;
     }
 }

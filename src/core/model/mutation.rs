@@ -217,6 +217,8 @@ pub enum Mutation {
     FeedIgnoresConflicts,
     /// A sink's stored position advances past events that have not been delivered.
     SinkSkipsUndelivered,
+    /// A leader stops retaining the log for a consumer whose locally stored position is outdated.
+    ReleaseLogAtStalePosition,
     /// A sink sends an event while an earlier event of the same key is undelivered.
     SinkIgnoresKeyOrder,
     /// A replay deletes the dead letters that the destination rejects again.

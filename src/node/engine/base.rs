@@ -88,7 +88,6 @@ impl EngineBase {
             handles.local_replica.declare_loss(ports.store.as_ref())?;
         }
         let partitions = wiring::partition::start(&handles, &subtrees.partitions).await?;
-        wiring::maintenance::start_retention(&handles, cluster, &partitions, &subtrees.maintenance);
         wiring::net::report_host_limit(&handles, ports.network.as_ref());
         let shippers = Arc::default();
 
@@ -100,11 +99,13 @@ impl EngineBase {
             &joined.fenced,
             &ports,
         )?;
+        let raft = groups.as_ref().map(|groups| &groups.handles);
+        wiring::maintenance::start_retention(&handles, cluster, &partitions, raft, &subtrees.maintenance);
         let parts = CoordinatorParts {
             handles: partitions,
             shippers: Arc::clone(&shippers),
             region_table: Arc::clone(&joined.regions),
-            raft: groups.as_ref().map(|groups| groups.handles.clone()),
+            raft: raft.cloned(),
             placements,
             max_staleness: cluster.http.max_staleness,
             local_peers: joined.peers.local_peers(),

@@ -21,6 +21,7 @@ pub(crate) fn start_retention(
     node: &EngineState,
     cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
+    raft: Option<&RaftHandles>,
     supervisor: &Supervisor,
 ) {
     let storage = &cluster.storage;
@@ -47,6 +48,7 @@ pub(crate) fn start_retention(
             counters: Arc::clone(&node.counters),
             count: node.identity.partitions,
             options: node.replication.clone(),
+            reads: raft.map(|raft| Arc::clone(&raft.reads)),
             ages: Mutex::default(),
         },
     };

@@ -8,12 +8,17 @@ use atoll_cluster::metadata::ConsumerCatalog;
 use atoll_cluster::state::{PartitionTable, PartitionView};
 use atoll_core::config::ReplicationOptions;
 use atoll_core::format::consumer::ConsumerId;
+use atoll_core::inject_bug;
 use atoll_core::model::ids::{LogIndex, PartitionCount, PartitionId};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::replication::{ConsumerHold, LogAges};
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::partition::{NextEntry, ReadError};
 use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::multiraft::ReadIndex;
 
 /// Size of the history that is retained while no change feed is in use. It lets the first feed start
 /// in the recent past, at a negligible cost in disk space.
@@ -24,6 +29,16 @@ pub const REGISTRATION_TIME: Duration = Duration::from_secs(3);
 pub const RETENTION_DURING_ERASURE: Duration = Duration::from_secs(30);
 /// Time for which a durable consumer can delay an erasure.
 pub const ERASURE_DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
+/// Maximum delay of a retention pass while the system partition has no leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of the consumers' positions in this node's replica of the system partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Positions {
+    Current,
+    /// A position may precede a truncation only because this node has missed its update.
+    MayBeStale,
+}
 
 /// Computes the holds of durable consumers and of the retention period for change feeds.
 pub struct Holds {
@@ -33,6 +48,8 @@ pub struct Holds {
     pub counters: Arc<NodeCounters>,
     pub count: PartitionCount,
     pub options: ReplicationOptions,
+    /// `None` in a single-node region.
+    pub reads: Option<Arc<ReadIndex>>,
     pub ages: Mutex<LogAges>,
 }
 
@@ -72,12 +89,29 @@ impl Holds {
                 .any(|consumer| matches!(consumer.id, ConsumerId::Feed(..))))
     }
 
+    /// Fetches the positions that the region has committed, if there are any consumers.
+    pub(super) async fn catch_up(&self) -> Positions {
+        inject_bug!(ReleaseLogAtStalePosition, return Positions::Current);
+        let Some(reads) = &self.reads else {
+            return Positions::Current;
+        };
+        if self.consumers.all().is_ok_and(|consumers| consumers.is_empty()) {
+            return Positions::MayBeStale;
+        }
+        let catching_up = Box::pin(reads.catch_up_with_leader(SYSTEM_PARTITION));
+        match timeout(CATCH_UP_TIMEOUT, catching_up).await {
+            Ok(Ok(())) => Positions::Current,
+            Ok(Err(_)) | Err(_) => Positions::MayBeStale,
+        }
+    }
+
     /// Returns the holds on one log, if all logs together have `total_bytes`. Blocks on disk I/O.
     pub(super) fn of(
         &self,
         partition: PartitionId,
         view: &PartitionView,
         total_bytes: u64,
+        positions: Positions,
     ) -> Result<Vec<ConsumerHold>, ReadError> {
         let erasures = &self.counters.erasures;
         let limit = self.retained_bytes_max();
@@ -116,11 +150,19 @@ impl Holds {
         for consumer in self.consumers.all()?.iter() {
             let is_stalled =
                 self.clock.passed_time().millis_since(consumer.updated_at) > ERASURE_DELAY_MS_MAX;
-            if !(is_erasure_overdue && is_stalled)
-                && let NextEntry::At(from) = self.consumers.next_entry(consumer, partition, view)?
-            {
-                holds.push(hold(from.max(oldest_allowed), limit));
+            if is_erasure_overdue && is_stalled {
+                continue;
             }
+            // A gap invalidates a feed or a backup, but a sink continues with the remaining entries.
+            let mut may_continue =
+                positions == Positions::MayBeStale || matches!(consumer.id, ConsumerId::Sink(..));
+            inject_bug!(ReleaseLogAtStalePosition, may_continue = false);
+            let from = match self.consumers.next_entry(consumer, partition, view)? {
+                NextEntry::At(from) => from,
+                NextEntry::Gap if may_continue => view.first_index,
+                NextEntry::Gap | NextEntry::End => continue,
+            };
+            holds.push(hold(from.max(oldest_allowed), limit));
         }
         Ok(holds)
     }

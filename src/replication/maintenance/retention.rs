@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::maintenance::conflict_log::ConflictLogTrimmer;
 use crate::maintenance::error::ScanError;
-use crate::maintenance::holds::Holds;
+use crate::maintenance::holds::{Holds, Positions};
 use crate::maintenance::log_allowances::LogAllowances;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 
@@ -74,7 +74,7 @@ impl RetentionPlanner {
         Ok((!expired.is_empty()).then_some(Maintenance::PurgeOutcomes(expired)))
     }
 
-    fn plan_truncation(&self, partition: PartitionId, pass: u32) -> Plan {
+    fn plan_truncation(&self, partition: PartitionId, pass: u32, positions: Positions) -> Plan {
         let view = self.partitions.view(partition);
         let total_bytes = self.partitions.log_bytes();
         let excess_bytes = excess_bytes(view.log_bytes, total_bytes, self.log_retention_bytes);
@@ -86,7 +86,7 @@ impl RetentionPlanner {
         if view.log_bytes < bytes_min {
             return Ok(None);
         }
-        let holds = self.holds.of(partition, &view, total_bytes);
+        let holds = self.holds.of(partition, &view, total_bytes, positions);
         // An unreadable consumer record must not let the log fill the disk.
         let holds = if excess_bytes > 0 {
             holds.unwrap_or_default()
@@ -138,7 +138,10 @@ impl Worker for RetentionWorker {
         self.retention.holds.sample();
         let pass = self.pass;
         self.pass = pass.wrapping_add(1);
-        let plan = move |retention: &RetentionPlanner, partition| retention.plan_truncation(partition, pass);
+        let positions = self.retention.holds.catch_up().await;
+        let plan = move |retention: &RetentionPlanner, partition| {
+            retention.plan_truncation(partition, pass, positions)
+        };
         let truncated = self.maintain("the log", plan).await;
         self.flag_log_gaps();
         let purged = self

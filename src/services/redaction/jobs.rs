@@ -8,6 +8,8 @@ use atoll_cluster::metadata::EngineScope;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
 use atoll_coordinator::request::{Replicas, Writer};
+use atoll_core::inject_bug;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::PlacementRecord;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
@@ -227,6 +229,21 @@ impl ErasureService {
             .collect()
     }
 
+    /// Returns the regions that this placement's engine has removed, but whose copies the definition
+    /// has not yet released for deletion.
+    fn undeleted_copies(&self) -> Vec<RegionId> {
+        inject_bug!(EraseWithoutLeavingMember, return Vec::new());
+        let cluster = self.engine.global_peers.list();
+        let placement = self.engine.placement.and_then(|id| cluster.definition(id));
+        let members = placement.into_iter().flat_map(|placement| &placement.members);
+        members
+            .map(|member| member.region)
+            .filter(|region| {
+                self.peers.list().state(region) == Some(MemberState::Removed) && cluster.is_linked(region)
+            })
+            .collect()
+    }
+
     /// Starts the global erasures that this placement must repeat, and reports their receipts.
     async fn repeat_global(&self, pending: &[PendingErasure]) -> Result<(), RequestError> {
         let Some(placement) = self.engine.placement else {
@@ -259,6 +276,14 @@ impl ErasureService {
 
     fn view(&self, erasure: &PendingErasure) -> ErasureView {
         let mut regions = erasure.status(&self.records.regions());
+        regions.extend(self.undeleted_copies().into_iter().map(|region| RegionStatus {
+            region,
+            state: RegionErasureState::Purging,
+            completed_at: None,
+            waiting_for: vec![format!(
+                "region {region} is leaving the placement: see `atoll placement list`"
+            )],
+        }));
         for placement in self.awaited_placements(erasure) {
             let name = placement.id.name;
             let id = erasure.id;
@@ -305,6 +330,7 @@ impl ErasureService {
                 .placements
                 .keys()
                 .all(|placement| placement.created <= epoch)
+            && self.undeleted_copies().is_empty()
             && self.awaited_placements(erasure).is_empty();
         if let Some(receipt) = erasure.receipt(&members).filter(|_| may_complete) {
             self.records.finish(erasure.id, receipt).await?;

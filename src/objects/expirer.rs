@@ -12,6 +12,7 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::{NodeIdentity, PartitionTable, PeerRegions};
 use atoll_coordinator::request::{Admitter, Executor};
 use atoll_coordinator::routing::ClusterRegions;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::{Consistency, SessionToken};
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
@@ -94,7 +95,14 @@ impl Expirer {
     /// Returns whether the writes of every region are applied up to the timestamp of `version`. If
     /// so, the version is safe to remove, because no older version can still arrive and become
     /// visible.
-    fn is_settled(&self, bucket: &Namespace, key: &Key, version: Version) -> bool {
+    fn is_settled(&self, bucket: &Namespace, key: &Key, version: Version, expiry: ExpiryContext<'_>) -> bool {
+        // The closed timestamp of a region without writes does not advance. A scan that started after
+        // the version and has caught up with all regions provides the same evidence.
+        let mut has_caught_up = expiry.is_up_to_date && version.hlc.wall() < expiry.now;
+        inject_bug!(AwaitIdleRegions, has_caught_up = false);
+        if has_caught_up {
+            return true;
+        }
         let partition = partition_of(bucket, key, self.identity.partitions);
         let local = self.identity.region;
         let regions = self.peers.iter().map(|peer| peer.region());
@@ -117,7 +125,7 @@ impl Expirer {
             return Ok(None);
         };
         let version = candidate.version;
-        if version.is_delete_marker && !self.is_settled(bucket, &key, version.version) {
+        if version.is_delete_marker && !self.is_settled(bucket, &key, version.version, expiry) {
             return Ok(None);
         }
         // An unreachable region may have removed a tag, or made an old version current again.

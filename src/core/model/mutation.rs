@@ -275,6 +275,8 @@ pub enum Mutation {
     ErasureSkipsCompaction,
     /// A region's erasure cutoff also covers the later writes that it has received from the origin.
     EraseLaterWrites,
+    /// A restore from a backup brings back the keys of later erasures.
+    RestoreErasedKeys,
     /// The rows of a dropped namespace are never deleted.
     KeepDroppedRows,
     /// Reads ignore drops and use the first generation of a namespace.
@@ -287,6 +289,8 @@ pub enum Mutation {
     ExpireByLocalClock,
     /// A noncurrent version's age counts from its creation instead of from its replacement.
     NoncurrentSinceCreation,
+    /// A delete marker expires only after every region has made a later write.
+    AwaitIdleRegions,
     /// Values with a TTL are purged at the time of the local wall clock.
     PurgeByLocalClock,
     /// A multipart upload is completed or aborted without checking that it is still in progress.

@@ -1,6 +1,7 @@
 //! Finds the erased keys that a restore must not bring back.
 
 use atoll_cluster::tables::iam::ERASURE_RECEIPTS;
+use atoll_core::inject_bug;
 use atoll_core::model::services::{ErasureId, ErasurePart, ErasureScope};
 use atoll_core::model::time::Hlc;
 use atoll_runtime::env::store::Store;
@@ -60,6 +61,7 @@ impl KnownErasures {
         image: &dyn Store,
         resolved: Hlc,
     ) -> Result<Vec<ErasureScope>, BackupError> {
+        inject_bug!(RestoreErasedKeys, return Ok(Vec::new()));
         let mut scopes = not_reflected(image, self.later, resolved)?;
         // A slow clock can date an erasure before a restore point that precedes its receipt.
         scopes.extend(not_reflected(image, self.recorded, END)?);

@@ -11,28 +11,25 @@ use std::time::Duration;
 use atoll_cluster::rpc::FetchRowsError;
 use atoll_core::config::{BackupConfig, BackupLocation};
 use atoll_core::format::consumer::ConsumerId;
-use atoll_core::format::snapshot::{ChunkContent, SnapshotId, decode_chunk};
-use atoll_core::format::{LogFilter, LogRequest, codec, values};
+use atoll_core::format::snapshot::SnapshotId;
+use atoll_core::format::{LogFilter, LogRequest};
 use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::partitions::repair::RowSelection;
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
-use atoll_core::model::records::RecordType;
-use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::rows::Row;
 use atoll_core::model::services::backup::{BatchId, BatchKind, Timeline, bases_at};
 use atoll_core::model::services::{Checkpoint, Cursor, Position};
 use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::Clock as _;
 use atoll_storage::partition::{IncomingRows, PartitionSlot, SnapshotSource};
-use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::backup::batch::{BatchWriter, BlobKind};
-use crate::backup::chunks::{StoredChunks, references_of};
+use crate::backup::batch::BatchWriter;
+use crate::backup::chunks::StoredChunks;
 use crate::backup::claim::Claim;
+use crate::backup::copying::{LogCopy, SnapshotCopy};
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, SnapshotParser};
 use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
@@ -65,6 +62,8 @@ pub(super) struct Archiver {
     pub(super) chunks: StoredChunks,
     /// Whether the stored consumer is behind the manifest.
     is_consumer_stale: bool,
+    /// The start of the previous round, or the time at which the backup was opened.
+    round_started_at: Instant,
 }
 
 impl Archiver {
@@ -166,6 +165,7 @@ impl Archiver {
             writer,
             chunks,
             is_consumer_stale: true,
+            round_started_at: Instant::now(),
         })
     }
 
@@ -280,12 +280,26 @@ impl Archiver {
         }
     }
 
+    /// Corrects the time of a round for a small step back of the clock, which steady time follows. A
+    /// backdated round would add later changes to the existing restore points.
+    fn without_step_back(&mut self, reading: WallTime, latest: Hlc) -> WallTime {
+        let elapsed = std::mem::replace(&mut self.round_started_at, Instant::now()).elapsed();
+        let state = self.writer.state_mut();
+        state.advance(elapsed, self.log.clock.passed_time().min(reading), latest);
+        if reading.plus(self.log.max_clock_drift) < state.reached {
+            state.reached
+        } else {
+            reading
+        }
+    }
+
     /// Archives the logs up to the current frontier, and extends the restorable range.
     async fn archive_log(&mut self, progress: &JobProgressTracker) -> Result<(), BackupError> {
         let log = Arc::clone(&self.log);
         let snapshot_times = self.snapshot_times();
-        let started_at = self.round_time();
+        let reading = self.round_time();
         let frontier = log.frontier().await?;
+        let started_at = self.without_step_back(reading, frontier.latest);
         let mut position = self.writer.header().cursor.position.clone();
         let mut copy = LogCopy::new(
             self.writer.start_batch(),
@@ -546,75 +560,5 @@ impl Archiver {
             copy.add(&chunk).await?;
         }
         Ok(())
-    }
-}
-
-/// Log entries that are being written to a batch.
-struct LogCopy {
-    batch: BatchWriter,
-    references: Vec<Reference>,
-    from: Hlc,
-}
-
-impl LogCopy {
-    fn new(batch: BatchWriter, references: Vec<Reference>) -> Self {
-        Self {
-            batch,
-            references,
-            from: END,
-        }
-    }
-
-    async fn add(
-        &mut self,
-        partition: PartitionId,
-        commits: &[Bytes],
-        progress: &JobProgressTracker,
-    ) -> Result<(), BackupError> {
-        if commits.is_empty() {
-            return Ok(());
-        }
-        for commit in commits {
-            progress.add_bytes(commit.len() as u64);
-            let commit = values::decode_commit(commit)?;
-            self.from = self.from.min(commit.hlc);
-            for change in &commit.changes {
-                if let Delta::ObjectPut { value, .. } | Delta::ObjectRestore { value, .. } = &change.delta {
-                    self.references.extend(references_of(partition, value));
-                }
-            }
-        }
-        self.batch
-            .add(BlobKind::Commits(partition), codec::encode(&commits).into())
-            .await
-    }
-}
-
-/// A snapshot that is being written to a batch.
-struct SnapshotCopy<'a> {
-    batch: BatchWriter,
-    parser: SnapshotParser,
-    references: Vec<Reference>,
-    progress: &'a JobProgressTracker,
-}
-
-impl SnapshotCopy<'_> {
-    async fn add(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
-        let ChunkContent::Records(piece) = decode_chunk(chunk)?.content else {
-            return Ok(());
-        };
-        for (key, record) in self.parser.parse(&piece)? {
-            if key.row.record.record_type == RecordType::Object
-                && let Row::Object(row) = values::decode_row(RecordType::Object, &record.value)?
-            {
-                self.references.extend(
-                    row.versions()
-                        .iter()
-                        .flat_map(|version| references_of(key.partition, &version.value)),
-                );
-            }
-        }
-        self.progress.add_bytes(piece.len() as u64);
-        self.batch.add(BlobKind::Records, piece).await
     }
 }

@@ -10,6 +10,7 @@ use atoll_cluster::tables::SystemTable;
 use atoll_coordinator::IamRecords;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{BackupName, RegionId};
+use atoll_core::model::services::Checkpoint;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::{Clock as _, Entropy};
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,9 @@ use crate::jobs::{
 /// The data that failed restores are missing, by job and page.
 const MISSING_DATA: SystemTable<(JobId, u64), Vec<String>> =
     SystemTable::new("backup-job:missing:", |(id, page)| format!("{id}:{page}"));
+/// The restore point that the first attempt of a restore has selected.
+const RESTORE_POINTS: SystemTable<JobId, Checkpoint> =
+    SystemTable::new("backup-job:point:", JobId::to_string);
 /// Number of entries in one record of a restore's missing data. An entry has up to about 2 KiB.
 const MISSING_PAGE_ENTRIES: usize = 200;
 const PENDING_MAX: usize = 32;
@@ -151,6 +155,22 @@ impl Jobs {
 
     fn queue(&self) -> JobQueue<'_, BackupJobRecord> {
         JobQueue::new(&self.log, &self.iam)
+    }
+
+    /// Returns the restore point of a job's first attempt, which is `newest` for that attempt.
+    pub(super) async fn pin_restore_point(
+        &self,
+        id: JobId,
+        newest: Checkpoint,
+    ) -> Result<Checkpoint, RequestError> {
+        self.log.catch_up_with_system_records().await?;
+        if let Some(pinned) = RESTORE_POINTS.get(self.log.local_store(), &id)? {
+            return Ok(pinned);
+        }
+        let expires_at = Some(self.log.clock.latest_time().plus(RESULT_RETENTION));
+        let write = RESTORE_POINTS.put(&id, &newest);
+        self.iam.write(write.expiring_at(expires_at)).await?;
+        Ok(newest)
     }
 
     /// Stores the list of missing data, which can exceed the size of one record.

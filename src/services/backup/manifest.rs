@@ -150,6 +150,18 @@ impl Manifest {
         })
     }
 
+    /// Fails with a transient error if intact batches were removed since this manifest was read. No
+    /// prune starts during a job that reads the backup, but an earlier prune may still be running.
+    pub(super) async fn check_not_pruned(&self, target: &Target) -> Result<(), BackupError> {
+        let listed = Self::load(target).await?.listed();
+        let is_pruned =
+            |batch: &BackupBatch| !self.is_damaged(batch.id) && !listed.contains(&batch.id.to_string());
+        if self.batches.iter().any(is_pruned) {
+            return Err(RequestError::unavailable("the backup was pruned while it was being read").into());
+        }
+        Ok(())
+    }
+
     /// Returns the errors for the damaged files that [`Self::load`] tolerates.
     pub(super) async fn check_copies(&self, target: &Target) -> Result<Vec<String>, BackupError> {
         let mut errors = Vec::from_iter(target.get_value::<Root>(ROOT).await.err());

@@ -11,7 +11,7 @@
 //!
 //! The operations, which `service` and `worker` run on a schedule or as replicated `jobs`:
 //!
-//! - `archiver` adds log entries and snapshots, and `chunks` adds the object data that they refer to.
+//! - `archiver` adds log entries and snapshots through `copying`, and `chunks` adds their object data.
 //! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
 //! - `restore_request` validates a restore, `restore_point` selects its cut, and `erasures` finds
@@ -27,6 +27,7 @@ pub mod batch;
 mod chunks;
 mod claim;
 mod cold;
+mod copying;
 mod envelope;
 mod erasures;
 mod error;

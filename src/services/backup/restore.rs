@@ -70,7 +70,7 @@ impl<'a> Restore<'a> {
             let summary = Box::pin(repair.run(bucket.as_ref(), prefix)).await?;
             return request.conclude(progress, format!("{summary} in {}", job.region));
         }
-        let (manifest, cut) = find_restore_point(backups, job, request.point, target, progress).await?;
+        let (manifest, cut) = find_restore_point(backups, job, request, target, progress).await?;
         if request.is_whole_cluster() && request.point == RestorePoint::Newest {
             Box::pin(check_current(backups, job, &manifest, progress)).await?;
         }

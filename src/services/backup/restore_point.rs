@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use atoll_core::inject_bug;
+use atoll_core::model::services::Checkpoint;
 use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::format_wall_time;
 use atoll_runtime::wait::RetryPolicy;
@@ -15,7 +16,7 @@ use crate::backup::error::BackupError;
 use crate::backup::image::END;
 use crate::backup::jobs::{BackupJobRecord, JobKind};
 use crate::backup::manifest::Manifest;
-use crate::backup::restore_request::RestorePoint;
+use crate::backup::restore_request::{RestorePoint, RestoreRequest};
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
 use crate::jobs::{JobProgressTracker, JobState, RowOutcome};
@@ -38,10 +39,11 @@ pub(super) struct Cut {
 pub(super) async fn find_restore_point(
     backups: &BackupService,
     job: &BackupJobRecord,
-    point: RestorePoint,
+    request: &RestoreRequest,
     target: &Target,
     progress: &JobProgressTracker,
 ) -> Result<(Manifest, Cut), BackupError> {
+    let point = request.point;
     let mut manifest = Manifest::load(target).await?;
     let is_archived = match point {
         RestorePoint::Newest => manifest.newest_time().is_some(),
@@ -60,7 +62,14 @@ pub(super) async fn find_restore_point(
         }
         manifest = Manifest::load(target).await?;
     }
-    let (at, time) = cut_for(&manifest, point).ok_or_else(|| not_restorable(&manifest))?;
+    let (mut at, mut time) = cut_for(&manifest, point).ok_or_else(|| not_restorable(&manifest))?;
+    // A later attempt may not replace the rows of the first attempt, so it needs the same cut.
+    if point == RestorePoint::Newest && !request.may_replace_rows() && !request.is_dry_run {
+        let newest = Checkpoint { time, latest: at };
+        let pinned = Box::pin(backups.jobs.pin_restore_point(job.id, newest)).await?;
+        at = pinned.latest;
+        time = pinned.time;
+    }
     let mut description = format_wall_time(time);
     if at == END {
         "the end of the archived log".clone_into(&mut description);

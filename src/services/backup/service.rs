@@ -334,11 +334,16 @@ impl BackupService {
         let progress = &JobProgressTracker::default();
         let operation = Box::pin(async {
             let target = Target::open(&self.io, &self.config(job.backup)?.target).await?;
-            check_source(self, &Manifest::load(&target).await?)?;
-            match &job.kind {
-                JobKind::Restore(request) => Restore::run(self, &job, request, &target, progress).await,
-                _ => self.verify(job.backup, &target, progress).await,
+            let manifest = Manifest::load(&target).await?;
+            check_source(self, &manifest)?;
+            let JobKind::Restore(request) = &job.kind else {
+                return self.verify(job.backup, &target, progress).await;
+            };
+            let result = Restore::run(self, &job, request, &target, progress).await;
+            if progress.has_missing() || result.as_ref().is_err_and(BackupError::is_corruption) {
+                Box::pin(manifest.check_not_pruned(&target)).await?;
             }
+            result
         });
         self.jobs
             .run(job.clone(), progress, operation)

@@ -34,7 +34,10 @@ pub async fn verify(
         let reader = BatchReader::new(target, batch.id);
         match verify_batch(&reader, batch, progress).await {
             Ok(index) if batch.kind == BatchKind::Chunks => stored.extend(index.iter().filter_map(hash_of)),
-            Ok(_) => referenced.extend(reader.references().await?),
+            Ok(_) => match reader.references().await {
+                Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
+                references => referenced.extend(references?),
+            },
             Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
             Err(error) => return Err(error),
         }
@@ -60,6 +63,9 @@ pub async fn verify(
         ));
     }
     problems.extend(current.check_copies(target).await?);
+    if !problems.is_empty() {
+        Box::pin(current.check_not_pruned(target)).await?;
+    }
     if manifest.header.timeline.newest().is_none() {
         problems.push("the first backup has not finished, so nothing is restorable yet".to_owned());
     }

@@ -11,12 +11,15 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::PartitionId;
 use crate::model::services::backup::{BackupBatch, BatchId, BatchKind};
 use crate::model::services::ownership::Tenure;
-use crate::model::time::{Hlc, WallTime};
+use crate::model::time::{Hlc, STEP_MAX, WallTime};
 
 /// Time for which a batch that the manifest does not list is kept.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Number of checkpoints at which the older half is thinned out. It keeps the state below 40 KiB.
 const CHECKPOINTS_MAX: usize = 2048;
+
+/// [`BackupState::reached`] catches up with a forward jump by this fraction of the elapsed time.
+const CATCH_UP_DIVISOR: u32 = 10;
 
 /// A completed round of archiving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +63,8 @@ pub struct BackupState {
     pub verified_at: Option<WallTime>,
     /// The next batch of the running verification, which proceeds in descending order of IDs.
     pub verify_next: Option<BatchId>,
+    /// The time that the rounds have reached without a forward jump of the clock.
+    pub reached: WallTime,
 }
 
 impl BackupState {
@@ -71,6 +76,22 @@ impl BackupState {
         }
         let stored_ms = *self.retention_ms.get_or_insert(oldest_age_ms);
         configured.max(Duration::from_millis(stored_ms))
+    }
+
+    /// Advances [`Self::reached`] for a round that starts `elapsed` after the previous round, with the
+    /// clock reading `passed` and the highest timestamp `latest`.
+    ///
+    /// Steady time follows steps of up to [`STEP_MAX`]. A step back ends before the reached time,
+    /// unless it only corrects a recent step forward.
+    pub fn advance(&mut self, elapsed: Duration, passed: WallTime, latest: Hlc) {
+        if passed > self.reached.plus(elapsed + STEP_MAX) || passed.plus(STEP_MAX) < self.reached {
+            self.reached = passed;
+            return;
+        }
+        let expected = self.reached.plus(elapsed);
+        let by_clock = passed.min(expected.plus(elapsed / CATCH_UP_DIVISOR));
+        let by_changes = latest.wall().min(expected);
+        self.reached = self.reached.max(by_clock).max(by_changes);
     }
 
     pub fn add_checkpoint(&mut self, checkpoint: Checkpoint) {
@@ -180,6 +201,23 @@ fn snapshot_of(batch: &BackupBatch) -> Option<(PartitionId, Hlc)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reached_time_ignores_small_clock_steps() {
+        let at = |seconds: u64| WallTime::from_millis(seconds * 1000);
+        let mut state = BackupState::default();
+        // The clock is set back, corrected, set forward and corrected.
+        for (clock, latest, reached) in [
+            (1000, 999, 1000),
+            (950, 1005, 1005),
+            (1020, 1005, 1016),
+            (1130, 1130, 1027),
+            (1040, 1130, 1038),
+        ] {
+            state.advance(Duration::from_secs(10), at(clock), Hlc::from_wall(at(latest)));
+            assert_eq!(state.reached, at(reached));
+        }
+    }
 
     #[test]
     fn unlisted_directory_is_released_only_after_a_full_quarantine() {

@@ -92,7 +92,7 @@ const TARGET_BUCKET: &str = "backups";
 /// A setting of the workload's namespace, which restores must preserve.
 const QUOTA_RECORDS: u64 = 5000;
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(7);
-const RETENTIONS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(24 * 3600)];
+const RETENTIONS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(3600)];
 /// Number of distinct object contents. Repeats refer to chunks that are archived or already pruned.
 const CONTENTS: u64 = 40;
 

@@ -135,7 +135,15 @@ impl Routine {
     async fn list_under_faults(&self, context: &Context) {
         while context.pause(LIST_PAUSE).await {
             // The target or the region may be unavailable.
-            let _ = self.list(context).await;
+            let Ok(listing) = self.list(context).await else {
+                continue;
+            };
+            // A prune is most dangerous while every restore point appears to have expired.
+            let expiry = format_wall_time(time::true_time().plus(retention(context.plan())));
+            if listing.0["updated_at"].as_str() > Some(expiry.as_str()) {
+                context.reached("prune requested while the clock was fast");
+                let _ = self.maintain(context, "prune").await;
+            }
         }
     }
 

@@ -16,7 +16,7 @@ use crate::swarm::properties::oracle::{Engine, Holdings};
 use crate::swarm::workloads::packing::{COLD, WARM, content};
 use crate::swarm::{Call, Context, Definition, Feature, Key, Property, losses};
 use crate::world::World;
-use crate::world::external::FileDamage;
+use crate::world::external::{ExternalFaults, FileDamage};
 use crate::world::site::Site;
 
 pub const LOST_STRIPE: Definition = Definition {
@@ -51,6 +51,8 @@ pub const LONG_OUTAGE: Definition = Definition {
     ..DRILL
 };
 
+/// Share of the downloads that are corrupted while a catalog is rebuilt.
+const CORRUPTED_PERMILLE: u64 = 300;
 /// Disk usage during a long outage. A narrower scheme still fits.
 const USED_PERCENT: u64 = 73;
 
@@ -292,9 +294,19 @@ async fn lose_catalog(context: &Context) -> Result<(), String> {
     let members = random_members(context).await;
     losses::declare_excess(context, members[0].region);
     context.reached("pack catalog lost");
+    let external = context.world(|world| world.external().clone()).await;
     context
         .world(move |world| members.iter().try_for_each(|site| delete_catalog(world, *site)))
-        .await
+        .await?;
+    if context.plan().has(Feature::ColdTier) {
+        external.set_faults(ExternalFaults {
+            corrupted: CORRUPTED_PERMILLE,
+            ..ExternalFaults::default()
+        });
+        context.sleep(2 * QUIET_TIME).await;
+        external.heal();
+    }
+    Ok(())
 }
 
 fn delete_catalog(world: &mut World, site: Site) -> Result<(), String> {

@@ -81,6 +81,14 @@ async fn runs_follow_schedule() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn external_failure_is_retried_before_a_long_interval_ends() {
+    let schedule = Schedule::every(ms(60_000)).first_after(ms(0));
+    let (_root, worker) = start(schedule, 10, |_| Err(external("no quorum")));
+    advance(7000).await;
+    assert_eq!(worker.events.times("run"), [0, 2010, 6020]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn fixed_rate_neither_drifts_nor_bursts() {
     for (stall, expected) in [(101, [102, 200, 300]), (1049, [1050, 1150, 1250])] {
         let (_root, worker) = start(EVERY.fixed_rate(), 10, |_| Ok(Next::Scheduled));

@@ -113,6 +113,7 @@ impl ColdStore for S3ColdStore {
     fn read_all<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<(Chunk, Extent)>, ColdError>> {
         Box::pin(async move {
             let object = self.target.get(path, None).await?;
+            let downloaded = object.clone();
             let target = self.target.clone();
             let name = path.to_owned();
             let parse = move || {
@@ -120,7 +121,22 @@ impl ColdStore for S3ColdStore {
                     Ok(target.open_blob(&name, offset.into(), record)?)
                 })
             };
-            self.target.io.blocking().run(parse).await.map_err(unavailable)?
+            let chunks = self
+                .target
+                .io
+                .blocking()
+                .run(parse)
+                .await
+                .map_err(unavailable)??;
+            let intact_bytes: usize = chunks
+                .iter()
+                .map(|(_, extent)| LENGTH_BYTES + extent.stored_len as usize)
+                .sum();
+            // Callers give up the omitted chunks for good, so the corruption must be in the store.
+            if intact_bytes < downloaded.len() && self.target.get(path, None).await? != downloaded {
+                return Err(unavailable(format!("two downloads of {path} differ")));
+            }
+            Ok(chunks)
         })
     }
 

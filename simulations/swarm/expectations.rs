@@ -108,6 +108,8 @@ impl fmt::Debug for Operation {
 pub enum Expected {
     /// The request returns this body.
     Body(Call, Bytes),
+    /// The response to the request contains this text.
+    Contains(Call, String),
     /// The request succeeds until this true time.
     PresentUntil(Call, WallTime),
     /// The request returns 404.
@@ -125,7 +127,10 @@ struct Expectation {
 impl Expectation {
     async fn verify(&self, context: &Context) -> Result<(), String> {
         let call = match &self.expected {
-            Expected::Body(call, _) | Expected::PresentUntil(call, _) | Expected::Absent(call) => call,
+            Expected::Body(call, _)
+            | Expected::Contains(call, _)
+            | Expected::PresentUntil(call, _)
+            | Expected::Absent(call) => call,
             Expected::Impossible(observation) => return Err(observation.clone()),
         };
         for region in context.regions() {
@@ -134,6 +139,9 @@ impl Expectation {
                 Expected::Body(_, body) if reply.body() != *body => "acknowledged data is missing or wrong",
                 Expected::PresentUntil(_, end) if !reply.is_success() && time::true_time() < *end => {
                     "data was deleted before its time"
+                }
+                Expected::Contains(_, text) if !reply.text().contains(text.as_str()) => {
+                    "acknowledged data is not listed"
                 }
                 Expected::Absent(_) if reply.is_success() => "data exists that must be absent",
                 _ => continue,

@@ -27,6 +27,7 @@ const TENANT: &str = "dropped%2F";
 const ROUNDS: usize = 2;
 /// Number of buckets that are deleted through S3.
 const DELETED_BUCKETS: usize = 3;
+const DISCONNECTS_PERCENT: u64 = 70;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// A key that has been written once.
@@ -137,9 +138,16 @@ fn deleted_bucket(number: usize) -> Container {
     Container::bucket(&format!("deleted{number}"))
 }
 
-/// Deletes a bucket during a write. An acknowledged write must prevent the deletion.
-async fn delete_bucket(context: &Context, bucket: Container) -> Result<(), String> {
-    let region = context.random_region();
+fn nth_region(context: &Context, number: usize) -> RegionId {
+    let regions = context.regions();
+    regions[number % regions.len()]
+}
+
+/// Deletes a bucket in its home region during a write in another region. An acknowledged write must
+/// prevent the deletion.
+async fn delete_bucket(context: &Context, number: usize) -> Result<(), String> {
+    let bucket = deleted_bucket(number);
+    let region = nth_region(context, number);
     let key = Key::object(&bucket.name, "unfinished");
     let upload = context
         .send(Target::Any, &with_query(&key, Method::POST, "uploads"))
@@ -149,13 +157,13 @@ async fn delete_bucket(context: &Context, bucket: Container) -> Result<(), Strin
     context.send(region, &key.call(Method::GET).timeout(PAUSE)).await;
     let round_trip = context.now() - started;
     let mut call = Call::delete(format!("/{}", bucket.name)).s3();
-    if context.rng().percent(50) {
+    if context.rng().percent(DISCONNECTS_PERCENT) {
         // A disconnect cancels the request at a random step.
         call = call.timeout(round_trip + context.rng().up_to(3 * round_trip));
     }
     let writing = async {
         context.sleep(context.rng().up_to(2 * round_trip)).await;
-        Written::new(context, context.random_region(), &bucket).await
+        Written::new(context, nth_region(context, number + 1), &bucket).await
     };
     let (deletion, written) = join(Operation::send(context, region, &key, &call), writing).await;
     if written.put.is_durable() {
@@ -200,7 +208,7 @@ impl Activity for Drops {
         // Other features must not use these buckets, which may not exist at the end.
         for number in 0..DELETED_BUCKETS {
             context
-                .send_until_ok(Target::Any, &deleted_bucket(number).creation())
+                .send_until_ok(nth_region(context, number), &deleted_bucket(number).creation())
                 .await?;
         }
         Ok(())
@@ -211,9 +219,7 @@ impl Activity for Drops {
         let drops = scatter(context, containers.len(), |number| {
             self.drop_repeatedly(context, containers[number].clone())
         });
-        let deletions = scatter(context, DELETED_BUCKETS, |number| {
-            delete_bucket(context, deleted_bucket(number))
-        });
+        let deletions = scatter(context, DELETED_BUCKETS, |number| delete_bucket(context, number));
         try_join(drops, deletions).await?;
         Ok(())
     }

@@ -42,10 +42,11 @@ async fn add_version(context: &Context, key: &Key) {
     };
     let added = Operation::send(context, context.random_region(), key, &call).await;
     // While versioning is suspended, writes replace each other.
-    let query = match added.reply.header("x-amz-version-id") {
+    let id = match added.reply.header("x-amz-version-id") {
         None | Some("null") => return,
-        Some(id) => format!("versionId={id}"),
+        Some(id) => id.to_owned(),
     };
+    let query = format!("versionId={id}");
     let get = with_query(key, Method::GET, &query);
     if rng.percent(REMOVALS_PERCENT) {
         context.sleep(rng.up_to(*rng.pick(&LIFETIMES))).await;
@@ -56,6 +57,12 @@ async fn add_version(context: &Context, key: &Key) {
             return expect(context, &[added, removal], Expected::Absent(get));
         }
     }
+    let list = Call::get(format!("/{BUCKET}?versions&prefix={}", key.name)).s3();
+    expect(
+        context,
+        std::slice::from_ref(&added),
+        Expected::Contains(list, id),
+    );
     if let Some(body) = body {
         expect(context, &[added], Expected::Body(get, body));
     }

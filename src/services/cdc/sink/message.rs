@@ -30,7 +30,7 @@ impl SinkMessage {
         ))
         .ok()?;
         Some(Self {
-            id: event.change?.event_id(placement),
+            id: delivery_id(event.change?, placement),
             body: body.into(),
             event,
             is_notification: false,
@@ -46,7 +46,7 @@ impl SinkMessage {
         let id = change.event_id(placement);
         let body = json!({ "Records": [s3_record(&notification, &event, change, &id)] });
         Some(Self {
-            id: format!("{id}:{index}"),
+            id: format!("{}:{index}", delivery_id(change, placement)),
             body: body.to_string().into(),
             event,
             is_notification: true,
@@ -58,6 +58,12 @@ impl SinkMessage {
         let record = &self.event.row.record;
         format!("{}/{}", record.namespace.plain_name(), record.key)
     }
+}
+
+/// Returns the ID by which receivers discard duplicates. It includes the timestamp, because a clone
+/// or a restored disk can assign the same sequence number to another change.
+fn delivery_id(change: ChangeId, placement: Option<PlacementId>) -> String {
+    format!("{}:{}", change.event_id(placement), change.hlc)
 }
 
 fn s3_record(

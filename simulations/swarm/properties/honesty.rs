@@ -132,7 +132,8 @@ impl Comparison<'_> {
             state.tolerance.unwrap_or(0) < reported && !(has_remote && state.is_in_other_region)
         };
         let overstated = states.iter().rev().take_while(is_overstated).count();
-        if overstated == states.len() {
+        // A copy can arrive, be surveyed and be destroyed between two samples.
+        if overstated == states.len() && !self.has_later_loss {
             return Err("has had a lower tolerance since before the survey");
         }
         if overstated > REACTION_SAMPLES && !self.has_later_loss {

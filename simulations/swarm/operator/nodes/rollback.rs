@@ -8,19 +8,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_runtime::env::store::{Durability, Store as _, WriteSet};
+use atoll_storage::PackCatalog;
 use atoll_storage::partition::read_position;
 
 use super::machines::REPLACEMENT_TIME;
-use super::{ATTEMPTS_MAX, Claim, PAUSE, Repeated, commands, machines, members, membership};
+use super::{ATTEMPTS_MAX, Claim, PAUSE, Repeated, Steps, commands, machines, members, membership};
 use crate::evidence::Moment;
 use crate::runner::params::DEFAULT_REPLICAS;
+use crate::swarm::properties::oracle::{Engine, Holdings};
 use crate::swarm::workloads::packing;
-use crate::swarm::{Context, Definition, Feature, Key, losses};
+use crate::swarm::{Activity, Context, Definition, Feature, Key, losses};
 use crate::world::disk::DiskImage;
+use crate::world::external::FileDamage;
 use crate::world::site::Site;
 use crate::world::{Membership, World};
 
@@ -40,7 +44,7 @@ pub const RESTORE_MAJORITY: Definition = Definition {
     percent: 8,
     fits: |shape| shape.regions * shape.nodes > 1,
     activity: Some(|_| {
-        Arc::new(Repeated(|context, region| {
+        Arc::new(Rollbacks(|context, region| {
             Box::pin(restore_majority(context, region))
         }))
     }),
@@ -52,7 +56,7 @@ pub const LOSE_MAJORITY: Definition = Definition {
     percent: 8,
     fits: |shape| shape.regions * shape.nodes > 1 && shape.nodes <= 3,
     activity: Some(|_| {
-        Arc::new(Repeated(|context, region| {
+        Arc::new(Rollbacks(|context, region| {
             Box::pin(lose_majority(context, region))
         }))
     }),
@@ -65,6 +69,48 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PACKING_TIME: Duration = Duration::from_secs(4);
 /// Percentage of restores in which the intact nodes start later, so that the older state prevails.
 const LATE_START_PERCENT: u64 = 50;
+
+/// Repeats a procedure after which a region may start a new pack catalog.
+struct Rollbacks(Steps);
+
+#[async_trait]
+impl Activity for Rollbacks {
+    async fn run(&self, context: &Context) -> Result<(), String> {
+        Repeated(self.0).run(context).await
+    }
+
+    async fn check(&self, context: &Context) -> Result<(), String> {
+        for region in context.regions() {
+            context
+                .world(move |world| delete_foreign_objects(world, region))
+                .await;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the cold directories of earlier catalogs, as the manual advises once all objects are
+/// readable. Atoll cannot distinguish them from the directories of another cluster.
+fn delete_foreign_objects(world: &World, region: RegionId) {
+    for engine in Engine::all_in(world, region) {
+        let holdings = Holdings::of_members(world, engine);
+        let totals = holdings
+            .disks
+            .values()
+            .find_map(|disk| PackCatalog(disk.contents()).totals().ok()?);
+        let current = totals.map(|totals| totals.id.to_string());
+        for path in holdings
+            .packs
+            .values()
+            .filter_map(|pack| pack.cold_path.as_deref())
+        {
+            if path.rsplit('/').nth(1) != current.as_deref() {
+                world.external().damage(path, FileDamage::Delete);
+                world.recorder().reached("foreign cold object deleted");
+            }
+        }
+    }
+}
 
 /// The version vectors of some nodes' replicas, by placement and partition.
 #[derive(Debug, Default)]

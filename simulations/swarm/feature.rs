@@ -27,6 +27,7 @@ features! {
     // Basic workloads.
     Records => workloads::basic::RECORDS,
     Objects => workloads::basic::OBJECTS,
+    Collections => workloads::collections::COLLECTIONS,
 
     // Transient faults.
     Crashes => faults::transient::CRASHES,

@@ -1,6 +1,7 @@
 //! Clients that write and delete data, and check the results.
 
 pub mod basic;
+pub mod collections;
 pub mod deletion;
 pub mod packing;
 pub mod placements;

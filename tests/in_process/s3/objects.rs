@@ -117,6 +117,13 @@ async fn deleting_a_version_fails_while_it_may_still_arrive() {
     let target = format!("DELETE /photos/k?versionId={}", version_id(written));
     let early = send(&server.node, &target, &[], "").await;
     assert_s3_error(&early, 503, "ServiceUnavailable");
+    // This node may not have received the addition of a region yet.
+    let region = "just-added".parse().unwrap();
+    let unknown = format!(
+        "DELETE /photos/k?versionId={}",
+        version_id(Version { region, ..written })
+    );
+    send(&server.node, &unknown, &[], "").await.expect(503);
     server.advance_peer_watermark(written.hlc.0);
     send(&server.node, &target, &[], "").await.expect(204);
 }

@@ -1,7 +1,11 @@
 //! Tests of SDK retries that arrive after another client has changed the data.
 
+use std::sync::Arc;
+
 use atoll_api::internals::region_of_host;
-use atoll_core::model::ids::RegionId;
+use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
+use atoll_core::model::objects::object::version_from_id;
+use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 
 use crate::harness::api_client::{Headers, TestResponse};
 use crate::harness::s3_client::{Client, texts};
@@ -49,6 +53,32 @@ async fn retry_reports_the_version_of_the_first_attempt_after_versioning_changed
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_removes_a_version_that_the_first_attempt_did_not_find() {
+    let client = start().await;
+    let put = client.put("PUT /photos/k", "second").await;
+    let id = SubKey::new(put.header(VERSION)).unwrap();
+    let path = format!("/photos/k?versionId={id}");
+    client.call(&format!("DELETE {path}")).await.expect(204);
+    attempt(&client, 1, &format!("DELETE {path}"), &[], "").await;
+    let arrival = Operation::RestoreObject {
+        hlc: version_from_id(&id).unwrap().hlc,
+        id,
+        version: Arc::default(),
+    };
+    let photos: Namespace = "photos".parse().unwrap();
+    let write = WriteRequest::new(
+        photos.clone(),
+        Key::new("k").unwrap(),
+        Precondition::None,
+        arrival,
+    );
+    let request = Request::new(photos, Action::Write(Transaction::single(write)));
+    client.0.executor().execute_direct(&request).await.unwrap();
+    attempt(&client, 2, &format!("DELETE {path}"), &[], "").await;
+    client.call(&format!("GET {path}")).await.expect(404);
 }
 
 #[tokio::test(start_paused = true)]

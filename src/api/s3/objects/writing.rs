@@ -290,13 +290,15 @@ impl From<Written> for Deleted {
 }
 
 /// Returns a session token that makes a request wait until version `id` has replicated from the
-/// region that wrote it. Returns `None` if the version cannot have come from another region.
+/// region that wrote it. Returns `None` if no wait is needed, or if that region is not a member.
 fn replication_barrier(call: &Call, id: &SubKey) -> Option<SessionToken> {
     let written = object::version_from_id(id)?;
     let api = &call.api;
     let session: SessionToken = [(written.region, written.hlc)].into_iter().collect();
-    let is_remote = written.region != api.identity.region && api.regions.contains(&written.region);
-    (is_remote && api.sessions.is_plausible(&session)).then_some(session)
+    // A retry can receive the outcome of an attempt in a region that did not have the version yet.
+    let may_be_missed = written.region != api.identity.region || call.is_retry();
+    (may_be_missed && api.regions.contains(&written.region) && api.sessions.is_plausible(&session))
+        .then_some(session)
 }
 
 /// Removes version `id` of an object, or deletes the current version.
@@ -309,6 +311,12 @@ pub(in crate::s3) async fn delete_one(
 ) -> Result<Deleted, S3Error> {
     let key = key(name)?;
     let needs_read = expected.size.is_some() || expected.modified.is_some();
+    // No barrier covers the delete marker of a lifecycle rule, or a region that has only just joined.
+    if let Some(id) = &id
+        && object::version_from_id(id).is_some_and(|written| !call.api.regions.contains(&written.region))
+    {
+        Box::pin(call.pull_version(&bucket.name, &key, id)).await?;
+    }
     let mut barrier = id.as_ref().and_then(|id| replication_barrier(call, id));
     if needs_read || expected.condition != Precondition::None {
         // A version that is still replicating must not count as missing.

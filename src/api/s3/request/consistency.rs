@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_coordinator::consistency::is_miss;
 use atoll_core::model::RequestError;
 use atoll_core::model::causality::Consistency;
-use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::ids::{Key, Namespace, SubKey};
 use atoll_core::model::namespaces::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::objects::bucket::{BucketChange, LOCAL_MISSES, ObjectQuery, TAGS};
 use atoll_core::model::request::{Action, Precondition, Query, Request};
@@ -211,6 +211,39 @@ impl Call {
     pub(in crate::s3) async fn catch_up_once(&self, bucket: &Namespace, admission: &Admission) {
         let catch_up = || Box::pin(self.api.lookups.find_all(bucket, admission));
         self.caught_up.get_or_init(catch_up).await;
+    }
+
+    /// Fetches a version that is about to be removed, unless this region has it.
+    ///
+    /// # Errors
+    /// Fails if the version is missing and a region is unreachable.
+    pub(in crate::s3) async fn pull_version(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        id: &SubKey,
+    ) -> Result<(), RequestError> {
+        let api = &self.api;
+        let admission = &self.authorized().admission;
+        let query = ObjectQuery::Version {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            id: Some(id.clone()),
+        };
+        let read = Request {
+            // The caller may have no permission to read, and does not receive the result.
+            principal: Principal::Operator,
+            ..Request::new(bucket.clone(), Action::Read(Query::Objects(query)))
+        };
+        let local = Box::pin(api.executor.execute(&read, admission)).await.result?;
+        if !is_miss(&read, &local.value) || api.lookups.find(&read, None, admission).await?.is_some() {
+            return Ok(());
+        }
+        // The lookup skips the regions that are down.
+        let subrequests = api.executor.subrequests(admission);
+        api.regions
+            .catch_up_with_all_regions(bucket, read.timeout, subrequests)
+            .await
     }
 
     /// Tries to fetch an object that a write is about to delete or compare, unless this region has it.

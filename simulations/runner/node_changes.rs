@@ -76,3 +76,21 @@ pub(super) fn abandonment(kind: ChurnKind, replicas: usize) -> RunParams {
     params.workload.think_time = Duration::from_millis(500);
     params
 }
+
+/// Returns a three-node run with disks so slow that most crashes interrupt a write.
+pub(super) fn with_torn_writes() -> RunParams {
+    let mut params = RunParams {
+        regions: 1,
+        partitions: 2,
+        faults: Faults {
+            crash: 4,
+            ..Faults::default()
+        },
+        duration: Duration::from_secs(40),
+        ..with_fixed_membership(13)
+    };
+    params.disk.sync = Duration::from_millis(100);
+    params.workload.clients = 6;
+    params.workload.think_time = Duration::from_millis(50);
+    params
+}

@@ -34,7 +34,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 53] = [
+const SCENARIOS: [Scenario; 54] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -138,6 +138,12 @@ const SCENARIOS: [Scenario; 53] = [
             "all peers of a removed node replaced",
             "removed node served no requests",
         ],
+    },
+    Scenario {
+        name: "torn-writes-three-nodes",
+        description: "Raft members restart with a torn write-ahead log, and no acknowledged write is lost",
+        params: node_changes::with_torn_writes,
+        must_reach: &["Raft member restarted after a torn write"],
     },
     Scenario {
         name: "unapplied-home-setting",

@@ -251,8 +251,8 @@ async fn interrupted_change_is_finished_or_rolled_back() {
     let cluster = start(1).await;
     let ap = &cluster[0];
     let fr = &cluster[2];
-    let hour = Duration::from_secs(3600);
-    interrupt(ap, "empty", hour).await;
+    let remaining = Duration::from_secs(110);
+    interrupt(ap, "empty", remaining).await;
     for target in [
         "PUT /v1/data/empty/registers/k",
         "PUT /v1/data/empty",
@@ -266,7 +266,7 @@ async fn interrupted_change_is_finished_or_rolled_back() {
     assert_eq!(binding_of(fr, "empty"), placed("eu"));
 
     put(ap, "used").await;
-    interrupt(ap, "used", hour).await;
+    interrupt(ap, "used", remaining).await;
     configure(fr, "used", EU).await.expect(409);
     ap.wait_for_value("/v1/data/used/registers/k", SECRET).await;
     assert_eq!(binding_of(ap, "used"), Binding::Global);
@@ -330,7 +330,7 @@ async fn first_write_waits_for_a_binding_that_a_restored_disk_is_missing() {
     cluster.converge().await;
     let snapshot = cluster.disk("ap-1").snapshot();
     // If `ap` made this change, it would wait for the change as one of its own lost writes.
-    interrupt(cluster.node("de-1"), "late", Duration::from_secs(3600)).await;
+    interrupt(cluster.node("de-1"), "late", Duration::from_secs(110)).await;
     cluster.stop_node("ap-1").await;
     cluster.replace_disk("ap-1", snapshot);
     let row = binding::record_of(None, &"late".parse().unwrap()).row();

@@ -83,6 +83,7 @@ class Scenario:
     def __init__(self, sandbox, tables="", transit="proxy", outside=OUTSIDE, prepare=None, nodes=1):
         sandbox.enter_context(mock.patch.dict(os.environ, RUST_LOG="info,atoll=debug"))
         self.cluster = sandbox.cluster("residency", "\n[audit]\ndata = true\n" + tables, outside + MEMBERS, nodes, 4, prepare=prepare)
+        self.initial_transit = transit
         self.nodes, self.failures = self.cluster.nodes, []
         self.members = [node for node in self.nodes if node.region in MEMBERS]
         self.outsiders = [node for node in self.nodes if node.region in outside]
@@ -257,7 +258,11 @@ def listings(scenario, node):
     digest = cli_json(node, "digest", "--wait", 60)
     check(set(digest["placements"]["eu"]["roots"]) == set(MEMBERS), f"wrong digest: {digest}")
     check(re.search(r"\beu[ :]", cli(node, "status")), "the status omits the placement")
-    regions = {report["region"] for report in cli_json(node, "status", "--placement", "eu") if report["reachable"]}
+    # The redundancy report names objects, so an outside region cannot query it without transit.
+    is_incomplete = scenario.initial_transit == "redirect" and node in scenario.outsiders
+    output = cli(node, "status", "--placement", "eu", "--json", fails=is_incomplete)
+    reports, _ = json.JSONDecoder().raw_decode(output)
+    regions = {report["region"] for report in reports if report["reachable"]}
     check(regions == set(MEMBERS), f"the status of the placement covers {regions}")
 
 

@@ -15,7 +15,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         | Mutation::CountListedShards
         | Mutation::SkipShardScrub => only(1, 1, &[Feature::LostStripe]),
         Mutation::DefaultToSingleParity => only(1, 3, &[Feature::ErasureCoding]),
-        Mutation::IgnorePendingEncoding => only(1, 3, &[Feature::ExplicitScheme, Feature::BitRot]),
+        Mutation::IgnorePendingEncoding => only(1, 3, &[Feature::ExplicitScheme]),
         Mutation::PreferSpaceToRedundancy => only(1, 4, &[Feature::LongOutage]),
         Mutation::IgnoreFullObjectDisks | Mutation::SurveyIgnoresDisks => {
             only(1, 1, &[Feature::FullObjectDisk])

@@ -133,7 +133,7 @@ impl Comparison<'_> {
         };
         let overstated = states.iter().rev().take_while(is_overstated).count();
         // A copy can arrive, be surveyed and be destroyed between two samples.
-        if overstated == states.len() && !self.has_later_loss {
+        if overstated == states.len() && (!self.has_later_loss || overstated == HISTORY_MAX) {
             return Err("has had a lower tolerance since before the survey");
         }
         if overstated > REACTION_SAMPLES && !self.has_later_loss {

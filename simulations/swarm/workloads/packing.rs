@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 
 use crate::rng::Rng;
 use crate::swarm::properties::oracle::COLD_BUCKET;
-use crate::swarm::{Activity, Container, Context, Definition, Feature, Key, Level, Reply, Shape};
+use crate::swarm::{Activity, Call, Container, Context, Definition, Feature, Key, Level, Reply, Shape};
 
 pub const ERASURE_CODING: Definition = Definition {
     params: |_, params| params.scrub_interval = Duration::from_secs(4),
@@ -32,11 +32,15 @@ pub const EXPLICIT_SCHEME: Definition = Definition {
     fits: |shape| shape.nodes >= 3,
     requires: &[Feature::ErasureCoding],
     settings: |plan, settings| {
+        if plan.rng("late packing").percent(50) {
+            settings.set("storage", "pack_after_ms", SURVEY_DELAY.as_millis());
+        }
         let scheme = random_scheme(&plan.rng("scheme"), plan.shape);
         for region in settings.regions.clone() {
             settings.set_in_region(&region, "erasure_coding", format!("'{scheme}'"));
         }
     },
+    activity: Some(|_| Arc::new(EarlySurvey)),
     ..Definition::DEFAULT
 };
 
@@ -65,6 +69,7 @@ pub const WARM: &str = "STANDARD_IA";
 pub const COLD: &str = "GLACIER_IR";
 const CLASSES: [&str; 5] = ["STANDARD", "INTELLIGENT_TIERING", WARM, COLD, COLD];
 const PAUSE: Duration = Duration::from_millis(1200);
+const SURVEY_DELAY: Duration = Duration::from_secs(3);
 const KEYS_PER_REGION: u64 = 4;
 /// Number of distinct contents. Objects of different classes share chunks, and deleted chunks return.
 const CONTENTS: u64 = 8;
@@ -137,6 +142,20 @@ impl Activity for Tiers {
                 upload(context, region, &key, class, value).await;
             }
         }
+        Ok(())
+    }
+}
+
+/// Requests a survey while the first objects may still be replicated.
+struct EarlySurvey;
+
+#[async_trait]
+impl Activity for EarlySurvey {
+    async fn run(&self, context: &Context) -> Result<(), String> {
+        context.sleep(SURVEY_DELAY).await;
+        context
+            .send(context.random_region(), &Call::get("/v1/cluster/durability"))
+            .await;
         Ok(())
     }
 }

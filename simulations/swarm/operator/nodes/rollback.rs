@@ -4,7 +4,7 @@
 //! Atoll cannot keep a write that exists only in the overwritten directories. They are therefore
 //! overwritten at a moment when other nodes have all their writes, and no write may be lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,14 +15,17 @@ use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_runtime::env::store::{Durability, Store as _, WriteSet};
 use atoll_storage::PackCatalog;
 use atoll_storage::partition::read_position;
+use parking_lot::Mutex;
 
 use super::machines::REPLACEMENT_TIME;
-use super::{ATTEMPTS_MAX, Claim, PAUSE, Repeated, Steps, commands, machines, members, membership};
+use super::{
+    ATTEMPTS_MAX, Claim, PAUSE, Repeated, Steps, commands, in_region, machines, members, membership,
+};
 use crate::evidence::Moment;
 use crate::runner::params::DEFAULT_REPLICAS;
 use crate::swarm::properties::oracle::{Engine, Holdings};
 use crate::swarm::workloads::packing;
-use crate::swarm::{Activity, Context, Definition, Feature, Key, losses};
+use crate::swarm::{Activity, Call, Context, Definition, Feature, Key, losses};
 use crate::world::disk::DiskImage;
 use crate::world::external::FileDamage;
 use crate::world::site::Site;
@@ -76,7 +79,12 @@ struct Rollbacks(Steps);
 #[async_trait]
 impl Activity for Rollbacks {
     async fn run(&self, context: &Context) -> Result<(), String> {
-        Repeated(self.0).run(context).await
+        Repeated(self.0).run(context).await?;
+        let regions = std::mem::take(&mut *context.shared::<RolledBack>().0.lock());
+        for region in regions {
+            in_region(context, region, Box::pin(claim_targets(context, region))).await?;
+        }
+        Ok(())
     }
 
     async fn check(&self, context: &Context) -> Result<(), String> {
@@ -87,6 +95,30 @@ impl Activity for Rollbacks {
         }
         Ok(())
     }
+}
+
+/// The regions that have yet to claim their targets after a rollback.
+#[derive(Default)]
+struct RolledBack(Mutex<BTreeSet<RegionId>>);
+
+/// Claims the cold store and the backup targets. A rolled-back region is indistinguishable from a
+/// clone, so the manual prescribes `--force`.
+async fn claim_targets(context: &Context, region: RegionId) -> Result<(), String> {
+    let file = context.params().machines();
+    let mut targets = Vec::new();
+    if file.region(&region).is_ok_and(|config| config.cold.is_some()) {
+        targets.push("storage".to_owned());
+    }
+    for backup in &file.backups {
+        if backup.region == Some(region) {
+            targets.push(format!("backups/{}", backup.name));
+        }
+    }
+    for target in targets {
+        let call = Call::post(format!("/v1/cluster/{target}/claim?force=true"));
+        context.send_until_ok(region, &call).await?;
+    }
+    Ok(())
 }
 
 /// Deletes the cold directories of earlier catalogs, as the manual advises once all objects are
@@ -215,6 +247,7 @@ async fn wait_for_recovery(context: &Context, region: RegionId, since: Moment) -
         })
     };
     context.eventually(attempt).await?;
+    context.shared::<RolledBack>().0.lock().insert(region);
     // The region stays available during the recovery, and a delete cannot affect a missing record.
     context
         .ledger()

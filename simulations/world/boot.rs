@@ -28,6 +28,8 @@ use atoll_services::admin::FixedConfiguration;
 use atoll_storage::{ExpectedIdentity, Identity, MemoryShards, bump_incarnation, check_or_create};
 use axum::body::Body;
 use axum::http::{Request, Response};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -352,6 +354,16 @@ async fn stop_gracefully(core: NodeCore) {
     core.stop(deadline).await;
 }
 
+/// Copies a body frame by frame, as a socket does. A retained frame would keep its admission permit.
+async fn transmit(body: Body) -> Option<Bytes> {
+    let mut frames = body.into_data_stream();
+    let mut sent = Vec::new();
+    while let Some(frame) = frames.next().await {
+        sent.extend_from_slice(&frame.ok()?);
+    }
+    Some(sent.into())
+}
+
 async fn serve(
     server: Arc<ReloadableServer<Frontend>>,
     mut incoming: mpsc::UnboundedReceiver<Incoming>,
@@ -376,7 +388,7 @@ async fn serve(
             let handler = async {
                 let (parts, body) = server.forward(request).await.into_parts();
                 // A real server closes the connection if the body fails.
-                let body = axum::body::to_bytes(body, usize::MAX).await.ok()?;
+                let body = transmit(body).await?;
                 Some(Response::from_parts(parts, body))
             };
             tokio::select! {

@@ -126,10 +126,12 @@ impl Comparison<'_> {
             .filter_map(|data| data.failure_tolerance)
             .min()
             .unwrap_or(0);
-        // The tolerance excludes the chunks that are reported as being only in other regions.
+        // The tolerance excludes the chunks that are reported as lost, or as being only in other regions.
         let has_remote = self.data.iter().any(|data| data.remote > 0);
         let is_overstated = |state: &&ChunkState| {
-            state.tolerance.unwrap_or(0) < reported && !(has_remote && state.is_in_other_region)
+            let is_admitted =
+                (has_remote && state.is_in_other_region) || (admits_loss && state.tolerance.is_none());
+            state.tolerance.unwrap_or(0) < reported && !is_admitted
         };
         let overstated = states.iter().rev().take_while(is_overstated).count();
         // A copy can arrive, be surveyed and be destroyed between two samples.

@@ -33,6 +33,7 @@ features! {
     Crashes => faults::transient::CRASHES,
     Freezes => faults::transient::FREEZES,
     Partitions => faults::transient::PARTITIONS,
+    StaleMetadata => faults::stale_metadata::STALE_METADATA,
     SlowLinks => faults::transient::SLOW_LINKS,
     DiskErrors => faults::transient::DISK_ERRORS,
     Panics => faults::transient::PANICS,

@@ -3,4 +3,5 @@
 pub mod bit_rot;
 pub mod clocks;
 pub mod external;
+pub mod stale_metadata;
 pub mod transient;

@@ -120,12 +120,12 @@ fn simulate(params: &RunParams, bug: Option<Mutation>, events: Events) -> Report
     chaos.set_clocks(&world);
     if let Some(plan) = &params.swarm {
         let operations = crate::swarm::driver::run(plan, params, &mut world, &mut chaos);
-        return departure_report(params, world, operations);
+        return finish_own_workload(params, world, operations);
     }
     world.sites().into_iter().for_each(|site| world.boot(site));
     bootstrap(params, &mut world);
     if let Some(operations) = run_own_workload(params, &mut world, &mut chaos) {
-        return departure_report(params, world, operations);
+        return finish_own_workload(params, world, operations);
     }
     let mut operators = Operators {
         nodes: NodeOperator::new(params, &world),
@@ -223,7 +223,7 @@ fn shut_down(world: World) -> (Duration, Record) {
 }
 
 /// Ends a run with its own workload, whose checks have already reported to the recorder.
-fn departure_report(params: &RunParams, world: World, operations: usize) -> Report {
+fn finish_own_workload(params: &RunParams, world: World, operations: usize) -> Report {
     let (simulated, record) = shut_down(world);
     recorded_report(params, record, simulated, operations)
 }

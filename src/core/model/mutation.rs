@@ -196,6 +196,8 @@ pub enum Mutation {
     LeaveWithoutChunks,
     /// The homes of an evicted region do not move to its successor.
     KeepEvictedHomes,
+    /// An eviction ignores the objects whose rows have reached only other regions.
+    EvictBeforeCatchUp,
     /// An eviction ignores the objects of placements that the receiving region does not store.
     EvictWithoutPlacementSurvey,
     /// A region is removed from a placement without shipping its last writes.

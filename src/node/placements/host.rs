@@ -11,7 +11,7 @@ use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_runtime::env::{BackReference, ColdError};
-use atoll_runtime::supervision::{Activity, Failure, Spec, Supervisor, external};
+use atoll_runtime::supervision::{Activity, Failure, Spec, Supervisor};
 use atoll_services::ClusterMetadata;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ use crate::ports::EnginePorts;
 
 /// Maximum time by which the engines of stored copies delay the start of the node.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between attempts to delete a copy while the cold store defers deletions.
+/// Interval between attempts to delete a copy while the disk or the cold store prevents that.
 const DEFERRED_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The placement engines of a node. Does not keep them alive.
@@ -207,16 +207,20 @@ impl Hosted {
         }
     }
 
-    /// Returns `false` if a copy remains because the cold store defers deletions.
+    /// Returns `false` if a copy may remain because of the cold store or a full disk. Failing instead
+    /// would stop the engines from following their definitions until the task restarts.
     async fn delete_obsolete(&self) -> Result<bool, Failure> {
         let mut deferred = None;
+        let mut has_failed = false;
         let storage = &self.parts.storage;
         let identity = self.parts.identity();
         let copies = storage.list().await;
         for copy in copies.map_err(|error| format!("failed to list the directory `placements`: {error}"))? {
             // After a crash, an earlier list must not start the engine on a partially deleted copy.
             let table = &self.parts.global.coordinator.region_table;
-            let list = table.durable_list().await.map_err(external)?;
+            let Ok(list) = table.durable_list().await else {
+                return Ok(false);
+            };
             let is_in_use = self.slots.lock().values().any(|(slot, _)| slot.copy == copy);
             let is_defined = |placement: &PlacementRecord| placement.copy_in(&identity.region) == Some(copy);
             if list.is_obsolete(&identity.region, copy) && !is_in_use {
@@ -236,7 +240,11 @@ impl Hosted {
                         });
                         continue;
                     }
-                    cleared.map_err(external)?;
+                    if let Err(error) = cleared {
+                        tracing::warn!(%copy, %error, "failed to delete the cold data of an obsolete copy");
+                        has_failed = true;
+                        continue;
+                    }
                 }
                 let deleted = storage.delete(copy).await;
                 deleted.map_err(|error| {
@@ -248,7 +256,7 @@ impl Hosted {
                      delete it if its data is no longer needed");
             }
         }
-        let is_complete = deferred.is_none();
+        let is_complete = deferred.is_none() && !has_failed;
         self.parts
             .global
             .handles

@@ -12,6 +12,7 @@ use atoll_cluster::rpc::{EncodedRpc, Rpc, RpcResult, broadcast, query};
 use atoll_cluster::state::{NodeIdentity, PartitionTable, PeerRegions};
 use atoll_coordinator::request::Writer;
 use atoll_core::format::DepartureRequest;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::Dot;
 use atoll_core::model::cluster::{Epoch, FinalChanges, MemberState, RegionList, RegionVectors};
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
@@ -37,6 +38,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that the latest writes get to reach the other regions during a check.
 const SHIPPING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for gap repair to fetch the changes of a lost region from the other regions.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of encoded commits at which a page of unshipped writes ends. Small changes are about ten
 /// times as large in JSON.
 const EXPORT_PAGE_BYTES: usize = 256 * 1024;
@@ -279,6 +282,37 @@ impl DepartureSurvey {
             intact.extend(chunks.iter().map(Option::is_some));
         }
         intact
+    }
+
+    /// Waits until this region has every change from `lost` that a connected voter has. An eviction
+    /// keeps these changes, so a survey of the objects that it would abandon must include them.
+    pub(crate) async fn catch_up_on(&self, lost: RegionId) -> Result<(), RequestError> {
+        inject_bug!(EvictBeforeCatchUp, return Ok(()));
+        let list = self.peers.list();
+        let mut others: Vec<RegionId> = list.voters().collect();
+        others.retain(|region| *region != lost && !self.peers.connections(region).is_empty());
+        if others.is_empty() || !list.is_linked(&lost) {
+            return Ok(());
+        }
+        let mut reports = Vec::new();
+        for region in others {
+            reports.push(self.vectors(region, list.epoch()).await?);
+        }
+        let changes = FinalChanges::of(lost, &reports);
+        let deadline = Instant::now() + RELAY_TIMEOUT;
+        let mut retrier = RetryPolicy::BACKGROUND.start();
+        loop {
+            let local = self.drained_vectors(list.epoch()).await?;
+            let missing = changes.count_beyond(&FinalChanges::of(lost, [&local]));
+            if missing == 0 {
+                return Ok(());
+            }
+            if !retrier.pause_before(deadline).await {
+                return Err(RequestError::unavailable(format!(
+                    "this region has yet to receive {missing} changes of {lost} from other regions"
+                )));
+            }
+        }
     }
 
     /// Checks that every other voter has the changes and the chunks that this region has now.

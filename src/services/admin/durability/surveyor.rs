@@ -354,6 +354,20 @@ impl DurabilitySurveyor {
                 )));
             }
         }
+        if let Some(lost) = evicted {
+            let mut surveys = vec![Arc::clone(&self.departure_survey)];
+            for (_, engine) in self.surveyors.running() {
+                surveys.push(Arc::clone(&engine.departure_survey));
+            }
+            for survey in surveys {
+                survey.catch_up_on(lost).boxed().await.map_err(|error| {
+                    RequestError::unavailable(format!(
+                        "the objects of {lost} cannot be checked ({error}), so nothing was changed: \
+                         try again, or pass {option}"
+                    ))
+                })?;
+            }
+        }
         for (name, surveyed) in self.survey_all(None).await {
             let placement = name.and_then(|name| list.placement(&name));
             if placement

@@ -11,7 +11,7 @@ use axum::http::Method;
 use super::{Claim, PAUSE, in_region, machines, members};
 use crate::swarm::operator::configuration;
 use crate::swarm::workloads::packing::content;
-use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Level, Property};
+use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Property};
 use crate::world::site::Site;
 use crate::world::volume::VolumeCondition;
 
@@ -131,8 +131,7 @@ async fn free_space(context: &Context, site: Site) -> Result<(), String> {
         }
     }
     for key in &deleted_keys() {
-        let delete = || async move { context.write(region, key, None, Level::Local).await.success() };
-        let reply = context.eventually(delete).await?;
+        let reply = context.send_until_ok(region, &key.call(Method::DELETE)).await?;
         if let Ok(Some(_)) = context.read(region, key).await {
             context.violation(Property::Honesty, format!("{key} is readable after {reply}"));
         }

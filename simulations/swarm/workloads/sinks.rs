@@ -245,10 +245,28 @@ async fn check_container(
     Ok(())
 }
 
-/// Checks that an ID denotes one event, and that no event is sent before the receiver has accepted
-/// or rejected the earlier events of its key.
-fn check_order(context: &Context, events: &[Event]) -> Result<(), String> {
+/// Checks that a receiver that discards duplicates by their ID loses no event, even to a clone.
+fn check_ids(context: &Context, receiver: &Receiver) -> Result<(), String> {
+    let events: Vec<Event> = receiver.deliveries().into_iter().map(Event::parse).collect();
     let mut first_attempts: BTreeMap<&str, &Event> = BTreeMap::new();
+    for event in &events {
+        let delivery = &event.delivery;
+        let first = *first_attempts.entry(delivery.id.as_str()).or_insert(event);
+        if first.delivery.key != delivery.key || first.timestamp != event.timestamp {
+            return Err(format!("{delivery:?} reuses the ID of {:?}", first.delivery));
+        }
+        if delivery.sender == CLONE {
+            context.reached("clone sent an event");
+        } else if first.delivery.region == delivery.region && first.delivery.sender != delivery.sender {
+            context.reached("another node repeated an event");
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no event is sent before the receiver has accepted or rejected the earlier events of
+/// its key.
+fn check_order(events: &[Event]) -> Result<(), String> {
     let mut settled = BTreeSet::new();
     let mut newest = BTreeMap::new();
     for event in events {
@@ -256,20 +274,9 @@ fn check_order(context: &Context, events: &[Event]) -> Result<(), String> {
             id,
             key,
             region,
-            sender,
             status,
             ..
         } = &event.delivery;
-        let first = *first_attempts.entry(id.as_str()).or_insert(event);
-        if first.delivery.key != *key || first.timestamp != event.timestamp {
-            return Err(format!(
-                "{:?} reuses the ID of {:?}",
-                event.delivery, first.delivery
-            ));
-        }
-        if first.delivery.region == *region && first.delivery.sender != *sender {
-            context.reached("another node of the region repeated an event");
-        }
         if settled.contains(&(region, id)) {
             continue;
         }
@@ -320,7 +327,7 @@ impl Activity for Sinks {
                 .eventually(|| check_container(context, &receiver, &container))
                 .await?;
         }
-        if let Err(detail) = check_order(context, &events(&receiver)) {
+        if let Err(detail) = check_ids(context, &receiver).and(check_order(&events(&receiver))) {
             context.violation(Property::Safety, detail);
         }
         Ok(())

@@ -49,6 +49,9 @@ pub(crate) fn start_retention(
             count: node.identity.partitions,
             options: node.replication.clone(),
             reads: raft.map(|raft| Arc::clone(&raft.reads)),
+            peers: Arc::clone(&node.peers),
+            region: node.identity.region,
+            sinks: cluster.sinks.iter().map(|sink| sink.name).collect(),
             ages: Mutex::default(),
         },
     };

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_cluster::metadata::ConsumerCatalog;
-use atoll_cluster::state::{PartitionTable, PartitionView};
+use atoll_cluster::state::{PartitionTable, PartitionView, PeerRegions};
 use atoll_core::config::ReplicationOptions;
-use atoll_core::format::consumer::ConsumerId;
+use atoll_core::format::consumer::{ConsumerId, ConsumerRecord};
 use atoll_core::inject_bug;
-use atoll_core::model::ids::{LogIndex, PartitionCount, PartitionId};
+use atoll_core::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId, SinkName};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::replication::{ConsumerHold, LogAges};
 use atoll_runtime::env::{Clock as _, ClusterClock};
@@ -45,6 +45,10 @@ pub struct Holds {
     pub clock: Arc<ClusterClock>,
     pub partitions: Arc<PartitionTable>,
     pub consumers: Arc<ConsumerCatalog>,
+    pub peers: Arc<PeerRegions>,
+    pub region: RegionId,
+    /// The sinks in the configuration.
+    pub sinks: Vec<SinkName>,
     pub counters: Arc<NodeCounters>,
     pub count: PartitionCount,
     pub options: ReplicationOptions,
@@ -105,6 +109,17 @@ impl Holds {
         }
     }
 
+    /// Returns whether this region delivers to a sink whose first position this node has not
+    /// received. Clients can already write events for that sink.
+    fn awaits_sink(&self, consumers: &[ConsumerRecord]) -> bool {
+        inject_bug!(ReleaseLogAtStalePosition, return false);
+        let is_missing = |name: &SinkName| {
+            let id = ConsumerId::Sink(*name, self.region);
+            consumers.iter().all(|consumer| consumer.id != id)
+        };
+        self.sinks.iter().any(is_missing) && self.peers.list().is_voter(&self.region)
+    }
+
     /// Returns the holds on one log, if all logs together have `total_bytes`. Blocks on disk I/O.
     pub(super) fn of(
         &self,
@@ -147,7 +162,11 @@ impl Holds {
             .ages
             .lock()
             .first_younger_than(partition, self.clock.tick(), age_max);
-        for consumer in self.consumers.all()?.iter() {
+        let consumers = self.consumers.all()?;
+        if self.awaits_sink(&consumers) {
+            holds.push(hold(oldest_allowed, limit));
+        }
+        for consumer in consumers.iter() {
             let is_stalled =
                 self.clock.passed_time().millis_since(consumer.updated_at) > ERASURE_DELAY_MS_MAX;
             if is_erasure_overdue && is_stalled {

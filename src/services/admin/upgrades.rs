@@ -190,7 +190,16 @@ impl Upgrades {
             Ok::<_, LevelError>(())
         };
         let reason = match timeout_at(deadline, finalizing).await {
-            Ok(Ok(())) => return Ok(self.survey().await),
+            Ok(Ok(())) => {
+                let result = self.survey().await;
+                if result.target <= survey.target {
+                    return Ok(result);
+                }
+                format!(
+                    "a node that supports feature level {} has just started, and that level is not active",
+                    result.target
+                )
+            }
             Ok(Err(error)) => error_chain(&error),
             Err(_) => "finalization has started, and completes once every node has confirmed it".to_owned(),
         };

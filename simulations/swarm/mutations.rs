@@ -60,6 +60,8 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::EvictWithoutPlacementSurvey => only(3, 1, &[Feature::EvictRegions, Feature::Placements]),
 
         // Deletion.
+        Mutation::RestoreErasedKeys => only(1, 1, &[Feature::Erasures, Feature::Backups]),
+        Mutation::AwaitIdleRegions => only(2, 1, &[Feature::Lifecycle]),
         Mutation::ErasureSkipsChunks | Mutation::ErasureSkipsCompaction => only(1, 1, &[Feature::Erasures]),
         Mutation::ErasureSkipsLogs | Mutation::EraseLaterWrites => only(2, 1, &[Feature::Erasures]),
         Mutation::KeepDroppedRows | Mutation::ReadDroppedGeneration => only(1, 1, &[Feature::Drops]),

@@ -9,7 +9,11 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
     Some(match bug {
         // Durability and permanent losses.
         Mutation::SkipShardAdoption => only(1, 1, &[Feature::LostCatalog]),
-        Mutation::SkipColdAdoption => only(1, 1, &[Feature::LostCatalog, Feature::ColdTier]),
+        Mutation::SkipColdAdoption | Mutation::AdoptCorruptDownload => only(
+            1,
+            1,
+            &[Feature::LostCatalog, Feature::ColdTier, Feature::MassDeletes],
+        ),
         Mutation::DeletePackWithoutSurvey
         | Mutation::ReportLostAsRemote
         | Mutation::CountListedShards

@@ -341,6 +341,8 @@ pub enum Mutation {
     SkipRepacking,
     /// A survey counts the shards that the catalog lists, whether or not they exist.
     CountListedShards,
+    /// The pack catalog is rebuilt from a download that was corrupted in transit.
+    AdoptCorruptDownload,
     /// The sweep deletes the shards of a pack that is still being written.
     SweepShardsInFlight,
     /// The sweep deletes the shards of a pack that is not in the catalog.

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use atoll_core::config::{BackupLocation, BackupTarget};
+use atoll_core::inject_bug;
 use atoll_core::model::ids::{ClusterName, RegionId};
 use atoll_core::model::objects::{Chunk, ChunkId, Extent};
 use atoll_runtime::env::{ColdError, ColdStore, parse_records};
@@ -132,6 +133,7 @@ impl ColdStore for S3ColdStore {
                 .iter()
                 .map(|(_, extent)| LENGTH_BYTES + extent.stored_len as usize)
                 .sum();
+            inject_bug!(AdoptCorruptDownload, return Ok(chunks));
             // Callers give up the omitted chunks for good, so the corruption must be in the store.
             if intact_bytes < downloaded.len() && self.target.get(path, None).await? != downloaded {
                 return Err(unavailable(format!("two downloads of {path} differ")));

@@ -48,6 +48,8 @@ const START_DELAY: Duration = Duration::from_secs(4);
 const BACKLOG_PERCENT: u64 = 50;
 /// Maximum duration of that backlog, which exceeds the duration of a departure without a backlog.
 const BACKLOG_DURATION_MAX: Duration = Duration::from_secs(8);
+/// Percentage of evictions during which the disks of a remaining region stall.
+const LAGGING_PERCENT: u64 = 50;
 /// Percentage of decommissions that are first canceled, and the maximum delay of the cancellation.
 const CANCELED_PERCENT: u64 = 25;
 const CANCEL_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -323,6 +325,18 @@ impl Activity for Eviction {
         let Some(region) = choose_departing(context) else {
             return Ok(());
         };
+        // Sometimes a remaining region misses the last writes, and is still behind at the eviction.
+        if context.rng().percent(LAGGING_PERCENT) {
+            let lagging = context.random_region();
+            let until = context.now() + context.rng().up_to(BACKLOG_DURATION_MAX);
+            context
+                .world(move |world| {
+                    for site in world.sites_of(lagging) {
+                        world.machine(site).disk.stall_until(until);
+                    }
+                })
+                .await;
+        }
         let failure = async {
             // The last writes may or may not replicate.
             context.sleep(context.rng().up_to(Duration::from_secs(1))).await;

@@ -343,7 +343,12 @@ impl RegionList {
         let region = member.region;
         let nodes = || cluster.entry(&region).map(|entry| entry.nodes.clone());
         match (member.state, self.state(&region)) {
-            (Joining | Active, None) => self.add(region, nodes()?).ok(),
+            // A list that was restored from a snapshot can predate the member's join. The member may
+            // then have the only copy of later writes, even if it is leaving.
+            (Joining | Active | Leaving, None) => self.add(region, nodes()?).ok(),
+            (Active | Leaving, Some(Removed)) if member.joined > self.followed => {
+                self.readmit(region, nodes()?).ok()
+            }
             (Joining, Some(Removed)) => self.readmit(region, nodes()?).ok(),
             (Active, Some(Leaving)) => self.cancel_decommission(region).ok(),
             (Leaving, Some(Active)) => self.decommission(region, successor?).ok(),
@@ -377,7 +382,7 @@ impl RegionList {
                     ..*member
                 })
             }
-            (Leaving | Evicting, None | Some(Removed)) => None,
+            (Leaving | Evicting, Some(Removed)) | (Evicting, None) => None,
             _ => Some(*member),
         };
         let members: Vec<_> = placement.members.iter().filter_map(update).collect();

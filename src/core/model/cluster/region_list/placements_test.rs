@@ -129,6 +129,23 @@ fn outdated_lists_never_undo_a_change() {
 }
 
 #[test]
+fn restored_engine_reconnects_to_a_leaving_member() {
+    let [a, b, _] = regions();
+    let (mut cluster, mut engine, id) = placed_in(&[a]);
+    // The first snapshot has no entry for the member, and the second has its earlier removal.
+    for _ in 0..2 {
+        let snapshot = engine.clone();
+        cluster = cluster.add_to_placement(id.name, b).unwrap();
+        settle(&mut cluster, &mut engine, id);
+        cluster = cluster.remove_from_placement(id.name, b, false).unwrap();
+        let restored = snapshot.follow(&cluster, id).unwrap();
+        assert_eq!(restored.state(&b), Some(Joining));
+        assert_eq!(cluster.record_progress(id, &restored), None);
+        settle(&mut cluster, &mut engine, id);
+    }
+}
+
+#[test]
 fn leaving_region_stays_if_the_last_active_region_is_lost() {
     let [a, b, _] = regions();
     let (cluster, engine, id) = placed_in(&[a, b]);

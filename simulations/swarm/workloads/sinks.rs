@@ -15,7 +15,8 @@ use serde_json::Value;
 
 use crate::runner::settings::Settings;
 use crate::swarm::{
-    Activity, Call, Container, Context, Definition, Key, Kind, Level, Outcome, Plan, Property, Target,
+    Activity, Call, Container, Context, Definition, Feature, Key, Kind, Level, Outcome, Plan, Property,
+    Target,
 };
 use crate::world::clone::CLONE;
 use crate::world::receiver::{Delivery, Mode, POISON, Receiver};
@@ -218,6 +219,13 @@ async fn check_container(
     container: &Container,
 ) -> Result<(), String> {
     let remaining = replay(context, container).await?;
+    // A region that has lost its log cannot deliver the events in it, and must report the gap.
+    let may_lose_log =
+        context.plan().has(Feature::RestoreMajority) || context.plan().has(Feature::LoseMajority);
+    if may_lose_log && remaining.iter().any(|letter| letter["key"].is_null()) {
+        context.reached("sink reported a gap after a rollback");
+        return Ok(());
+    }
     let events = events(receiver);
     let mut regions = vec![None];
     if delivers_in_every_region(context.plan()) && container.placement.is_none() {

@@ -57,7 +57,12 @@ pub async fn check(context: &Context, intent: Intent, site: Site) -> Result<(), 
         context.reached("node check reported a hazard");
         return Err(reply.to_string());
     }
-    if let Some(hazard) = context.world(hazards).await.lasting(&before) {
+    // The region does not depend on a node that is unreachable already, and reports the data that
+    // only this node has as unavailable or as remote.
+    let report = reply.json()["durability"].take();
+    let is_reported = (intent == Intent::Stop && report["state"] == "unavailable")
+        || items(&report["data"]).any(|data| data["remote"] != 0);
+    if !is_reported && let Some(hazard) = context.world(hazards).await.lasting(&before) {
         context.violation(Property::Honesty, format!("{hazard}, but {reply}"));
     }
     Ok(())

@@ -83,10 +83,10 @@ pub(super) fn with_torn_writes() -> RunParams {
         regions: 1,
         partitions: 2,
         faults: Faults {
-            crash: 4,
+            crash: 8,
             ..Faults::default()
         },
-        duration: Duration::from_secs(40),
+        duration: Duration::from_secs(60),
         ..with_fixed_membership(13)
     };
     params.disk.sync = Duration::from_millis(100);

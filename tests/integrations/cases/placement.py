@@ -1,6 +1,7 @@
 """Data placement cases. The namespace `patients` and the bucket `scans` are in the placement `eu`."""
 
 import contextlib
+import json
 import os
 import re
 import shutil

@@ -38,6 +38,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 const ROUNDS_PER_LISTING: u32 = 20;
 /// Maximum time for which a verification delays jobs and archiving.
 const VERIFY_SLICE: Duration = Duration::from_secs(2);
+/// Maximum pause between slices. A slice that spans an outage or a suspension can last for hours.
+const VERIFY_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Number of consecutive failed rounds that health reports. A leader change can cause one.
 const FAILURES_REPORTED: u32 = 2;
 
@@ -112,8 +114,8 @@ impl LeaderWorker for ArchiveWorker {
         let now = Instant::now();
         if now >= self.verify_at && self.is_verification_due() {
             let verified = self.step(Step::Verify { restart: false }, progress).await;
-            // Verification takes at most half of the time.
-            self.verify_at = Instant::now() + now.elapsed();
+            // Verification takes about half of the time.
+            self.verify_at = Instant::now() + now.elapsed().min(VERIFY_PAUSE_MAX);
             self.report(Duty::Verify, matches!(verified, Err(BackupError::Access { .. })));
             verified.map_err(external)?;
         }

@@ -88,6 +88,11 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
+    /// Returns `false` if a copy may have arrived, been surveyed and been destroyed between two samples.
+    fn is_conclusive(&self) -> bool {
+        !self.has_later_loss || self.samples.len() == HISTORY_MAX
+    }
+
     fn check_rows(&self) -> Result<(), String> {
         let rows = self.data.iter().find(|data| data.kind == Subject::Rows);
         let reported = rows.and_then(|rows| rows.failure_tolerance);
@@ -97,7 +102,7 @@ impl Comparison<'_> {
             let best = replicas
                 .map(|now| now.tolerance(before.committed.min(now.committed)))
                 .max();
-            if best < reported {
+            if best < reported && self.is_conclusive() {
                 return Err(format!(
                     "partition {partition} survives {best:?} failures: {before:?}"
                 ));
@@ -134,8 +139,7 @@ impl Comparison<'_> {
             state.tolerance.unwrap_or(0) < reported && !is_admitted
         };
         let overstated = states.iter().rev().take_while(is_overstated).count();
-        // A copy can arrive, be surveyed and be destroyed between two samples.
-        if overstated == states.len() && (!self.has_later_loss || overstated == HISTORY_MAX) {
+        if overstated == states.len() && self.is_conclusive() {
             return Err("has had a lower tolerance since before the survey");
         }
         if overstated > REACTION_SAMPLES && !self.has_later_loss {

@@ -54,6 +54,13 @@ async fn query<T, F: Future<Output = Option<T>>>(
         .collect()
 }
 
+/// Describes replicas that no leader has confirmed as current. Any minority of the `voters` may be
+/// missing committed entries.
+fn unconfirmed_replicas(nodes: Vec<NodeId>, voters: usize) -> Holders {
+    let needed = voters.div_ceil(2).min(nodes.len()).max(1);
+    Holders { nodes, needed }
+}
+
 /// The nodes that take part in a survey.
 #[derive(Default)]
 struct Roster {
@@ -231,7 +238,10 @@ impl<'a> Census<'a> {
                 self.roster
                     .nodes_where(|_, replicas| replicas.current.contains(partition))
             };
-            self.count(&Redundancy {
+            let unconfirmed = voting
+                .is_empty()
+                .then(|| unconfirmed_replicas(holders.clone(), voters.len()));
+            let mut data = Redundancy {
                 subject: Subject::Rows,
                 forms: vec![Holders::replicas(holders)],
                 quorum: Some(Holders {
@@ -241,7 +251,15 @@ impl<'a> Census<'a> {
                 elsewhere: Elsewhere::Unknown,
                 target: self.factor - 1,
                 is_rebuilding,
-            });
+            };
+            // A check evaluates the lost quorum separately.
+            if let Some(check) = &mut self.check {
+                check.add(&data);
+            }
+            if let Some(unconfirmed) = unconfirmed {
+                data.forms = vec![unconfirmed];
+            }
+            self.findings.add(&data);
         }
     }
 
@@ -484,5 +502,18 @@ impl<'a> Census<'a> {
             }
         }
         rows.into_iter().take(NAMES_MAX).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_without_a_leader_must_intersect_every_quorum() {
+        for (responding, voters, needed) in [(3, 3, 2), (2, 3, 2), (1, 3, 1), (2, 2, 1), (5, 5, 3)] {
+            let nodes = (0..responding).map(|number| format!("n{number}").parse().unwrap());
+            assert_eq!(unconfirmed_replicas(nodes.collect(), voters).needed, needed);
+        }
     }
 }

@@ -43,6 +43,20 @@ const CHARGED_FOR: Duration = Duration::from_secs(5);
 /// Maximum number of unreferenced chunks that an erasure tracks in memory.
 const TRACKED_CHUNKS_MAX: usize = 65_536;
 
+/// Maximum time for which a stalled backup delays the removal of chunks by an erasure.
+const BACKUP_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// Returns the age below which an erasure keeps released chunks. An erasure also removes the garbage
+/// of other keys, which a backup may still have to archive.
+pub(crate) fn erasure_delay(region: &PackRegion) -> Duration {
+    let delay = region.consumers.backup_delay(region.clock.latest_time());
+    if delay < BACKUP_WAIT_MAX {
+        delay
+    } else {
+        Duration::ZERO
+    }
+}
+
 /// The reason for a sweep.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
@@ -281,7 +295,8 @@ impl Sweeper {
             let now = self.clock.latest_time();
             let grace = match cause {
                 Cause::LowSpace => UNREFERENCED_MIN.max(self.region.consumers.backup_delay(now)),
-                Cause::Budget | Cause::Erasure => UNREFERENCED_MIN,
+                Cause::Erasure => UNREFERENCED_MIN.max(erasure_delay(&self.region)),
+                Cause::Budget => UNREFERENCED_MIN,
             };
             let (garbage, next) = chunks.garbage_of_owner(after, owner, grace, now).await?;
             let (held, garbage): (Vec<Garbage>, Vec<Garbage>) = garbage

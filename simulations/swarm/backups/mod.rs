@@ -207,6 +207,12 @@ fn has_damage(plan: &Plan) -> bool {
     plan.has(Feature::BackupDamage) || faults::external::rates(plan).corrupted > 0
 }
 
+/// Returns whether a region may temporarily run without some of its acknowledged writes. Its backup
+/// then correctly records that state, and restored data can be rolled back too.
+fn has_rollbacks(plan: &Plan) -> bool {
+    plan.has(Feature::RestoreMajority) || plan.has(Feature::LoseMajority)
+}
+
 /// Returns a bound on the difference between a timestamp and the true time, unless clocks jump.
 fn clock_margin(context: &Context) -> Option<Duration> {
     const DRIFT_MS: u64 = 100;

@@ -11,7 +11,10 @@ use parking_lot::Mutex;
 
 use super::commands::{self, Job, Listing};
 use super::copies::{Cut, RestoredCopy};
-use super::{Backup, clock_margin, has_damage, random_kind, random_value, retention, store, undo, writer};
+use super::{
+    Backup, clock_margin, has_damage, has_rollbacks, random_kind, random_value, retention, store, undo,
+    writer,
+};
 use crate::evidence::Moment;
 use crate::swarm::workloads::placements;
 use crate::swarm::{Activity, Call, Container, Context, Feature, Kind, Level, Property};
@@ -149,6 +152,9 @@ impl Routine {
 
     /// Returns the writes that a restore to the time `at` must and may contain.
     fn expected_at(&self, context: &Context, at: &str, job: &Job) -> Cut {
+        if has_rollbacks(context.plan()) {
+            return Cut::default();
+        }
         if let Some(margin) = clock_margin(context) {
             return self.cut_at(at, margin);
         }
@@ -244,7 +250,7 @@ impl Routine {
     }
 
     async fn restore_under_faults(&self, context: &Context) {
-        while context.pause(COMMAND_PAUSE).await {
+        while !has_rollbacks(context.plan()) && context.pause(COMMAND_PAUSE).await {
             // Commands can fail under faults. Wrong results are reported as violations.
             if context.rng().percent(60) {
                 let _ = Box::pin(self.restore_listed(context)).await;

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use atoll_runtime::env::format_wall_time;
 
-use super::{Backup, clock_margin, commands, random_kind, store, value, writer};
+use super::{Backup, clock_margin, commands, has_rollbacks, random_kind, store, value, writer};
 use crate::swarm::{Context, Key, Level, Outcome, Property};
 use crate::world::time;
 
 const PAUSE: Duration = Duration::from_secs(7);
 
 pub async fn run(context: &Context, backup: Backup) -> Result<(), String> {
-    while context.pause(PAUSE).await {
+    while !has_rollbacks(context.plan()) && context.pause(PAUSE).await {
         Box::pin(undo_mistake(context, backup)).await?;
     }
     Ok(())

@@ -26,6 +26,7 @@ use crate::erasure_coding::region::{PackRegion, RetirementCause, TIMEOUT, unavai
 use crate::erasure_coding::survey::{self, SurveyConsistency};
 use crate::erasure_coding::writer::{PackQueue, PackWriter, Queued};
 use crate::erasure_coding::{IDLE_THROTTLE, PACK_BUCKETS, sweeper};
+use crate::sweep::erasure_delay;
 
 /// Time without progress after which an erasure also rewrites the packs of other custodians.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
@@ -564,6 +565,12 @@ impl Compactor {
     async fn erase_pack(&self, mut pack: Pack) -> Result<Remainder, RequestError> {
         let mut queue = self.writer.new_queue().await;
         for inspection in pack_usage::inspect(&self.region, vec![pack.clone()]).await? {
+            if inspection
+                .garbage_age()
+                .is_some_and(|age| age < erasure_delay(&self.region))
+            {
+                return Ok(Remainder::Removable);
+            }
             self.queue_moves(&inspection, MovedChunks::All, &mut queue);
             // The garbage of other owners keeps its grace period, because a backup may need it.
             let sweeps = &self.region.chunks.sweeps;

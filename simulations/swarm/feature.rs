@@ -61,6 +61,7 @@ features! {
     BackupDamage => super::backups::BACKUP_DAMAGE,
     BackupDuringOutage => super::backups::BACKUP_DURING_OUTAGE,
     RestoreLostObjects => super::backups::RESTORE_LOST_OBJECTS,
+    EraseBeforeBackup => super::backups::ERASE_BEFORE_BACKUP,
     FullRestore => super::backups::FULL_RESTORE,
     ExternalFaults => faults::external::EXTERNAL_FAULTS,
 

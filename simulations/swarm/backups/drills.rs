@@ -8,13 +8,16 @@ use atoll_runtime::env::format_wall_time;
 
 use super::commands::{self, Listing};
 use super::copies::{Cut, RestoredCopy};
-use super::{MAIN, random_value, store, value, writer};
+use super::{MAIN, TARGET_BUCKET, random_value, store, value, writer};
 use crate::swarm::properties::oracle::{Engine, Holdings};
-use crate::swarm::{Activity, Context, Kind, Property, losses};
+use crate::swarm::{Activity, Call, Context, Kind, Property, losses};
 use crate::world::{World, time};
 
 /// Bounds the error of a healed clock.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(1);
+
+/// Time in which an erasure reaches the removal of chunks.
+const ERASURE_TIME: Duration = Duration::from_secs(15);
 
 pub struct LostObject;
 
@@ -69,6 +72,26 @@ fn destroy(world: &World, regions: &[RegionId], object: &str) {
                 }
             }
         }
+    }
+}
+
+pub struct Erasure;
+
+#[async_trait]
+impl Activity for Erasure {
+    async fn drill(&self, context: &Context) -> Result<(), String> {
+        let external = context.world(|world| world.external().clone()).await;
+        external.start_outage(TARGET_BUCKET);
+        let key = MAIN.key(Kind::Bucket, "overwritten");
+        for text in ["overwritten before it is archived ", "current "] {
+            store(context, &key, Some(value(Kind::Bucket, text))).await?;
+        }
+        let erasure = Call::post("/v1/cluster/erasures?namespace=unrelated&key=erased");
+        context.send_until_ok(writer(context), &erasure).await?;
+        context.sleep(ERASURE_TIME).await;
+        external.end_outage(TARGET_BUCKET);
+        // The job fails if the data of any restore point is missing.
+        commands::complete(context, MAIN.name, "create").await.map(drop)
     }
 }
 

@@ -60,6 +60,13 @@ pub const RESTORE_LOST_OBJECTS: Definition = Definition {
     ..WITH_BACKUPS
 };
 
+/// An erasure runs while the backup is missing the overwritten data of an unrelated object.
+pub const ERASE_BEFORE_BACKUP: Definition = Definition {
+    percent: 1,
+    activity: Some(|_| Arc::new(drills::Erasure)),
+    ..WITH_BACKUPS
+};
+
 /// A region is down while another region writes the backup.
 pub const BACKUP_DURING_OUTAGE: Definition = Definition {
     fits: |shape| shape.regions > 1,

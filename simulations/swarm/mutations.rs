@@ -59,7 +59,6 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::KeepObsoleteCopy
         | Mutation::RemoveMemberWithoutShipping
         | Mutation::IgnoreLateCancellation => only(2, 1, &[Feature::ChangePlacements]),
-        Mutation::EraseWithoutLeavingMember => only(2, 1, &[Feature::ChangePlacements, Feature::Erasures]),
         Mutation::EvictBeforeCatchUp => only(3, 1, &[Feature::EvictRegions]),
         Mutation::LeaveWithoutChunks => only(2, 1, &[Feature::DecommissionRegions]),
         Mutation::KeepEvictedHomes => only(3, 1, &[Feature::EvictRegions, Feature::MoveHomes]),

@@ -306,7 +306,10 @@ impl Eviction {
         if reply.outcome() != Outcome::Rejected {
             self.may_have_started.store(true, Ordering::Relaxed);
         }
-        if self.may_have_started.load(Ordering::Relaxed) {
+        // An earlier attempt without a response has failed the same checks.
+        let would_lose_data =
+            reply.text().contains("no reachable node has") || last_copy(&reply.text()).is_some();
+        if self.may_have_started.load(Ordering::Relaxed) && !would_lose_data {
             let progress = follow_departure(context, node, region).await;
             progress.map_err(|progress| format!("{reply}, then {progress}"))?;
             Ok(Resolution::Evicted)

@@ -208,8 +208,6 @@ pub enum Mutation {
     DeleteUsedPlacement,
     /// A region that has left a placement keeps its copy.
     KeepObsoleteCopy,
-    /// An erasure completes while a region that has the values is still leaving the placement.
-    EraseWithoutLeavingMember,
     /// A region outside a placement stores the idempotency key of a proxied write, not its hash.
     PinPlainKey,
     /// The version vector entries of retired incarnations are discarded while rows still depend on

@@ -137,8 +137,13 @@ pub(crate) fn load_state_parts(
     finish_drops(ports.store.as_ref(), cluster.partitions)?;
     let paused = stored_pauses(ports.store.as_ref())?;
     let peers = Arc::clone(&joined.regions.peers);
+    // A disk snapshot can predate the addition of a region that has later changes of this region.
+    let is_alone = peers.is_empty()
+        && cluster
+            .region_ids()
+            .all(|region| peers.list().entry(&region).is_some());
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
-    let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;
+    let is_confirmed = joined.membership.is_some() || is_alone || ports.is_replica_id_confirmed;
     Ok(EngineStateParts {
         identity: NodeIdentity {
             cluster: cluster.cluster,

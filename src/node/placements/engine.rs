@@ -14,6 +14,7 @@ use atoll_core::model::cluster::placement::{CopyId, PlacementId, PlacementRecord
 use atoll_core::model::cluster::{MemberState, RegionList};
 use atoll_core::model::consensus::BootstrapState;
 use atoll_core::model::ids::NodeId;
+use atoll_core::model::limits;
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_objects::ObjectLayer;
 use atoll_replication::multiraft::NodeState;
@@ -230,7 +231,12 @@ impl EngineSlot {
     ) -> Result<Box<Engine>, StartError> {
         let metadata = &self.host.metadata;
         let joined = Box::pin(join_region(config, identity, &ports, seed)).await?;
-        let parts = load_state_parts(config, identity, &ports, &joined)?;
+        let mut parts = load_state_parts(config, identity, &ports, &joined)?;
+        let is_unchecked = joined.membership.is_none() && !ports.is_replica_id_confirmed;
+        if is_unchecked && parts.peers.is_empty() {
+            parts.is_replica_id_confirmed =
+                parts.peers.list().is_provisional() || Box::pin(self.is_only_member()).await;
+        }
         let handles = Arc::new(EngineState::for_placement(parts, self.id, &metadata.catalogs)?);
         let placements = Arc::clone(&metadata.placements);
         let base = Box::pin(EngineBase::open(config, handles, ports, joined, placements)).await?;
@@ -261,6 +267,17 @@ impl EngineSlot {
         let membership = &self.host.metadata.membership;
         let latest = membership.latest_list(Instant::now() + CONFIRM_TIMEOUT).await;
         latest.is_ok_and(|list| list.definition(self.id) == Some(placement))
+    }
+
+    /// Returns whether a majority of the cluster confirms that the placement has no other member. A
+    /// disk snapshot can predate the addition of a member that has later changes of this region.
+    async fn is_only_member(&self) -> bool {
+        let deadline = Instant::now() + Duration::from_millis(limits::INCARNATION_CHECK_TIMEOUT_MS);
+        let Ok(list) = self.host.metadata.membership.latest_list(deadline).await else {
+            return false;
+        };
+        let placement = list.definition(self.id);
+        placement.is_some_and(|placement| placement.linked().eq([self.host.identity().region]))
     }
 
     /// Returns the nodes that bootstrap the engine's Raft groups, or `None` if no bootstrap is

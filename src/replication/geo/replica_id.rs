@@ -42,7 +42,16 @@ impl ReplicaIdCheck {
         };
         let changes: Vec<LocalProgress> = self.partitions.ids().map(changes).collect();
         let waited_ms = self.clock.tick().millis_since(started);
-        let incarnation = match decide(local, &changes, waited_ms) {
+        // A region without peers is checked only if its region list may be outdated.
+        let decision = if changes.iter().all(|progress| progress.reports.is_empty()) {
+            IncarnationDecision::StartNew {
+                after: local.incarnation,
+                reason: "a region that is missing from the stored list may have later changes".to_owned(),
+            }
+        } else {
+            decide(local, &changes, waited_ms)
+        };
+        let incarnation = match decision {
             IncarnationDecision::Wait => return Ok(()),
             IncarnationDecision::Keep => local.incarnation,
             IncarnationDecision::StartNew { after, reason } => {

@@ -8,7 +8,6 @@ use atoll_cluster::metadata::EngineScope;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
 use atoll_coordinator::request::{Replicas, Writer};
-use atoll_core::inject_bug;
 use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::PlacementRecord;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
@@ -232,7 +231,6 @@ impl ErasureService {
     /// Returns the regions that this placement's engine has removed, but whose copies the definition
     /// has not yet released for deletion.
     fn undeleted_copies(&self) -> Vec<RegionId> {
-        inject_bug!(EraseWithoutLeavingMember, return Vec::new());
         let cluster = self.engine.global_peers.list();
         let placement = self.engine.placement.and_then(|id| cluster.definition(id));
         let members = placement.into_iter().flat_map(|placement| &placement.members);

@@ -111,6 +111,38 @@ async fn wiped_founder_waits_for_a_later_member_and_resyncs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_from_before_a_second_member_starts_a_new_incarnation() {
+    let mut cluster = regions(&["a", "b"]).start().await;
+    place(&cluster, &["a"]).await;
+    let snapshot = cluster[0].disk.snapshot();
+    change(&cluster[0], "PUT", "b").await;
+    assert_stored_in(&cluster, &["a", "b"]).await;
+    write_to_quorum(&cluster[0]).await;
+    let confirmed_id = |cluster: &TestCluster| {
+        let engine = cluster.node("a-1").engine("eu")?;
+        let local = &engine.handles.local_replica;
+        local.is_confirmed().then(|| local.replica())
+    };
+    let before = confirmed_id(&cluster).unwrap();
+    cluster.stop_node("a-1").await;
+    cluster.replace_disk("a-1", snapshot);
+    cluster.start_nodes(&["a-1"]).await;
+    until(async || confirmed_id(&cluster).is_some()).await;
+    assert!(confirmed_id(&cluster).unwrap() > before);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resyncing_region_does_not_report_a_bucket_as_missing() {
+    let mut cluster = regions(&["a", "b"]).start_with_bucket().await;
+    cluster.stop_node("a-1").await;
+    cluster.stop_node("b-1").await;
+    cluster.start_new_nodes(&["a-1"]).await;
+    cluster[0].s3("GET /photos/k", &[], "").await.expect(503);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_region_placement_recovers_from_a_lost_region() {
     let mut cluster = regions(&["a", "b", "c"]).start().await;
     place(&cluster, &["a", "b"]).await;

@@ -336,6 +336,11 @@ impl Call {
             let timed_out =
                 |_| RequestError::unavailable("timed out fetching the bucket's configuration: try again");
             caught_up.map_err(timed_out).flatten()?;
+            // The resync of a new cluster is brief. A placement's proxy can use another member.
+            if settings.is_none() && api.scope.placement.is_none() {
+                let resynced = wait_until(|| api.groups.subscribe(), || api.groups.holds(SYSTEM_PARTITION));
+                let _ = timeout(api.settings.write_timeout, Box::pin(resynced)).await;
+            }
             settings = lookup();
         }
         // Uploads store chunks before they write a row, so the executor's check would be too late.
@@ -350,9 +355,8 @@ impl Call {
                 at_home: false,
                 position: 0,
             }),
-            None if api.scope.placement.is_some() && !api.groups.holds(SYSTEM_PARTITION) => {
-                let reason =
-                    "this node is resyncing the bucket's placement: try again, or use another region";
+            None if !api.groups.holds(SYSTEM_PARTITION) => {
+                let reason = "this node is resyncing the list of buckets: try again, or use another region";
                 Err(RequestError::unavailable(reason).into())
             }
             None => {

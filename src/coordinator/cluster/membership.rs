@@ -125,9 +125,34 @@ impl RegionListManager {
         fallback: Fallback<'_>,
         transition: &(dyn Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync),
     ) -> Result<Arc<RegionList>, RequestError> {
+        let mut unresolved = None;
+        let result = self
+            .propose(deadline, fallback, transition, &mut unresolved)
+            .await;
+        result.map_err(|error| match unresolved {
+            // The proposal itself may be the reason why the transition is no longer valid.
+            Some(_) => outcome_unknown(&RequestError::unavailable(
+                "another request changed the region list concurrently",
+            )),
+            None => error,
+        })
+    }
+
+    /// Proposes lists until a proposal is chosen. Sets `unresolved` to a proposal whose outcome the
+    /// voters no longer report, and which a concurrent proposer may have completed.
+    async fn propose(
+        &self,
+        deadline: Instant,
+        fallback: Fallback<'_>,
+        transition: &(dyn Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync),
+        unresolved: &mut Option<RegionList>,
+    ) -> Result<Arc<RegionList>, RequestError> {
         let mut retrier = RetryPolicy::ADMIN.start();
         loop {
             let list = self.changeable_list(deadline).await?;
+            if unresolved.as_ref() == Some(&*list) {
+                return Ok(list);
+            }
             let next = transition(&list)?;
             let mut voters: Vec<RegionId> = list.voters().collect();
             let mut subject = REGIONS;
@@ -156,10 +181,11 @@ impl RegionListManager {
                 .decide(decision, proposal, self.executor.as_ref(), deadline)
                 .await;
             let AgreementOutcome::Chosen(chosen) = outcome.map_err(|error| outcome_unknown(&error))? else {
+                *unresolved = Some(next);
                 // The next round fetches the newer list from the voters.
                 if Instant::now() >= deadline {
                     return Err(RequestError::unavailable(
-                        "this region has not received the latest region list: nothing was changed; try again",
+                        "this region has not received the latest region list",
                     ));
                 }
                 retrier.pause().await;

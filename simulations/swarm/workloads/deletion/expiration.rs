@@ -54,7 +54,7 @@ const LOCKED: &str = "expiring-locked";
 const RECORDS: &str = "expiring-records";
 const TTL_SCENARIOS: usize = 8;
 
-/// Returns the earliest true time at which a period that `start` began may end.
+/// Returns the earliest true time at which a period may end if it runs from `start`.
 fn end_of(context: &Context, start: &Operation, period: Duration) -> WallTime {
     let mut error = CLOCK_ERROR;
     if context.plan().has(Feature::ClockJumps) {

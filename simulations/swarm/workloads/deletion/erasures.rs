@@ -319,7 +319,17 @@ impl Erasures {
                 let listed = context
                     .send(Target::Any, &Call::get("/v1/cluster/erasures"))
                     .await;
-                return Err(format!("{error}; all erasures: {}", listed.text()));
+                let mut statuses = vec![listed.text()];
+                let placements: BTreeSet<String> = context
+                    .containers()
+                    .into_iter()
+                    .filter_map(|container| container.placement)
+                    .collect();
+                for placement in placements {
+                    let list = Call::get("/v1/cluster/erasures").header("atoll-placement", placement);
+                    statuses.push(context.send(Target::Any, &list).await.text());
+                }
+                return Err(format!("{error}; all erasures: {}", statuses.join(" ")));
             }
         }
         Ok(())

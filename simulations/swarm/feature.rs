@@ -28,6 +28,8 @@ features! {
     Records => workloads::basic::RECORDS,
     Objects => workloads::basic::OBJECTS,
     Collections => workloads::collections::COLLECTIONS,
+    Merges => workloads::merges::MERGES,
+    Search => workloads::search::SEARCH,
 
     // Transient faults.
     Crashes => faults::transient::CRASHES,

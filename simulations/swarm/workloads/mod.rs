@@ -3,6 +3,8 @@
 pub mod basic;
 pub mod collections;
 pub mod deletion;
+pub mod merges;
 pub mod packing;
 pub mod placements;
+pub mod search;
 pub mod sinks;

@@ -1,6 +1,7 @@
 //! Declares which nodes may send each [`PeerRequest`].
 
 use crate::format::requests::{ChunkRequest, DepartureRequest, PeerRequest};
+use crate::format::{LogFilter, LogRequest};
 
 /// The nodes that may send a request. The receiver checks the scope before it runs a handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +30,10 @@ impl PeerRequest {
         let regional = |request| RpcScope::Region(ScopeRejection::Malformed { request });
         // There is no wildcard, so that every new request must declare its scope.
         match self {
+            // A sink reads the events that a resync has left out of its region's log.
+            Self::Log(_, request) if matches!(**request, LogRequest::Read(_, LogFilter::Sink { .. })) => {
+                RpcScope::Cluster
+            }
             Self::Log(..) | Self::LogEnds => regional("a log request"),
             Self::Barrier(_) => regional("a barrier request"),
             Self::Packs(_) => regional("a pack request"),

@@ -219,6 +219,8 @@ pub enum Mutation {
     FeedIgnoresConflicts,
     /// A sink's stored position advances past events that have not been delivered.
     SinkSkipsUndelivered,
+    /// After a resync, a sink skips the events that only the logs of other regions contain.
+    SinkReadsOnlyLocalLog,
     /// A leader stops retaining the log for a consumer whose locally stored position is outdated.
     ReleaseLogAtStalePosition,
     /// A sink sends an event while an earlier event of the same key is undelivered.

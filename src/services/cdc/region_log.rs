@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::{Rpc, broadcast, calls};
+use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
 use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PartitionView, PeerRegions};
 use atoll_coordinator::request::Replicas;
-use atoll_core::format::{LogEnd, LogPage, LogRequest};
+use atoll_core::format::{LogEnd, LogFilter, LogPage, LogRequest};
 use atoll_core::model::RequestError;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::cluster::{FeatureLevel, MemberState};
 use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::partitions::{PartitionScope, PartitionSet};
@@ -26,6 +27,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// Time for which a read is retried, which allows for a leader election.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a read from another region.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The ends of all logs in the region.
 #[derive(Debug)]
@@ -98,6 +101,42 @@ impl RegionLog {
                 Err(_) => return Err(unavailable(partition)),
             }
         }
+    }
+
+    /// Reads a page for a sink from any other region whose log continues at the sink's position.
+    /// A resync copies no log entries, but every region retains them for the sinks of all regions.
+    pub(crate) async fn read_elsewhere(
+        &self,
+        partition: PartitionId,
+        request: &LogRequest,
+    ) -> Option<LogPage> {
+        let LogRequest::Read(position, LogFilter::Sink { origin, .. }) = request else {
+            return None;
+        };
+        // Earlier versions accept the request only from their own region.
+        if self.active_level() < FeatureLevel::V3 {
+            return None;
+        }
+        let is_new =
+            |dot: Dot| !position.covers(&dot) && origin.is_none_or(|origin| origin == dot.replica.region);
+        for peer in self.peers.voters() {
+            for connection in self.peers.connections(&peer.region()) {
+                let rpc = calls::ReadLog(partition, request.clone()).encode();
+                let response = query::call(connection.as_ref(), rpc, REMOTE_TIMEOUT).await;
+                if let Ok(Ok(page)) = response
+                    && !page.has_gap
+                    && page.position.iter().any(is_new)
+                {
+                    // The local log may have further entries.
+                    return Some(LogPage {
+                        is_last: false,
+                        has_activity: true,
+                        ..page
+                    });
+                }
+            }
+        }
+        None
     }
 
     /// Executes a request on the local replica.

@@ -14,6 +14,7 @@ use atoll_cluster::tables::iam::{CONSUMERS, SINK_PROGRESS};
 use atoll_core::config::{Delivery, SinkConfig};
 use atoll_core::format::consumer::{ConsumerId, ConsumerRecord, SinkProgress};
 use atoll_core::format::{LogFilter, LogPage, LogRequest};
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::causality::{Consistency, VersionVector};
 use atoll_core::model::cluster::FeatureLevel;
@@ -300,7 +301,14 @@ impl<'a> Pipeline<'a> {
                 origin,
             },
         );
-        let mut page = self.sinks.log.request(partition, request).await?;
+        let log = &self.sinks.log;
+        let mut page = log.request(partition, request.clone()).await?;
+        inject_bug!(SinkReadsOnlyLocalLog, return Ok(page));
+        if page.has_gap {
+            page = Box::pin(log.read_elsewhere(partition, &request))
+                .await
+                .unwrap_or(page);
+        }
         for bucket in page.take_redacted_notifications() {
             page.has_gap |= is_wanted(bucket.tenant()) && self.config.accepts(&bucket);
         }

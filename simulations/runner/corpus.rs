@@ -77,7 +77,13 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         return upgrades::params(seed);
     }
     if bug == Mutation::RebuildCommitsWholeLog {
-        return lost_quorum::params(seed);
+        // Odd seeds have three nodes. Only a second region can retain the replaced entries.
+        return RunParams {
+            regions: 2,
+            partitions: 4,
+            faults: Faults::default(),
+            ..lost_quorum::params(2 * seed - 1)
+        };
     }
     if matches!(bug, Mutation::LearnerInQuorum | Mutation::ConcurrentRegionChanges) {
         // Odd seeds add two regions and partition the first learner.
@@ -128,6 +134,7 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
             params.workload.majority_percent = 100;
         }
         Mutation::StalePrecondition => batch_conditional_writes(&mut params),
+        Mutation::SkipBarrier => crash_busy_leaders(&mut params),
         Mutation::TokenFromTable => read_and_roam(&mut params),
         // Rows are only merged by a resync, which requires truncated logs.
         Mutation::JoinRemoved | Mutation::JoinUnseen | Mutation::VectorBeforeRows => {
@@ -281,6 +288,14 @@ fn batch_conditional_writes(params: &mut RunParams) {
         conditions: 4,
         ..registers_only(&params.workload)
     };
+}
+
+/// Crashes leaders while their followers have entries that are not applied yet.
+fn crash_busy_leaders(params: &mut RunParams) {
+    batch_conditional_writes(params);
+    params.partitions = 1;
+    params.faults.crash = 4;
+    params.faults.restart = 2;
 }
 
 /// Makes clients read recent writes and then move to a region that has not received them.

@@ -4,7 +4,7 @@
 //! can observe the loss, so these checks do not rely on client histories.
 
 use atoll_core::format::keys::{meta, raft, staging};
-use atoll_core::format::raft::{decode_applied, decode_split_level, decode_vote};
+use atoll_core::format::raft::{decode_applied, decode_drop, decode_split_level, decode_vote};
 use atoll_core::format::snapshot::decode_progress;
 use atoll_core::model::consensus::{GroupId, Layout};
 use atoll_core::model::ids::PartitionId;
@@ -92,7 +92,7 @@ impl RaftAudit<'_> {
         }
     }
 
-    /// Records the applied entries and checks the checkpoints in a set that has been written.
+    /// Records the applied entries and checks the checkpoints and drops in a set that has been written.
     pub fn on_written(&self, set: &WriteSet) {
         for (key, value) in raft_puts(set) {
             if let Some(partition) = partition_of_key(key).filter(|id| key == raft::applied(*id)) {
@@ -101,7 +101,25 @@ impl RaftAudit<'_> {
                 }
             } else if let Some(group) = group_of_key(key).filter(|id| key == raft::checkpoint(*id)) {
                 self.check_checkpoint(group);
+            } else if let Some(partition) = partition_of_key(key).filter(|id| key == raft::dropped(*id))
+                && decode_drop(value).expect(READABLE).is_in_progress
+            {
+                self.check_vote_is_kept(partition);
             }
+        }
+    }
+
+    /// Checks that a node keeps its vote when it drops a replica. It could otherwise vote twice in
+    /// one term after it rejoins the group.
+    fn check_vote_is_kept(&self, partition: PartitionId) {
+        let Some(layout) = stored_layout(self.store) else {
+            return;
+        };
+        let group = layout.group_of(partition);
+        let vote = read_value(self.store, Family::Raft, &raft::vote(group), decode_vote);
+        if vote.expect(READABLE).is_none() {
+            let detail = format!("{} dropped group {group} together with its vote", self.site);
+            self.recorder.report_violation("members", detail);
         }
     }
 

@@ -12,7 +12,7 @@ use crate::world::World;
 use crate::world::site::Site;
 
 /// Path prefixes of the activities that restart after storage failures.
-const RESTARTED_BY_STORAGE: [&str; 2] = ["partitions/partition/", "raft/group/"];
+const RESTARTED_BY_STORAGE: [&str; 3] = ["partitions/partition/", "placements/engine/", "raft/group/"];
 
 /// Makes a random activity panic, if the node is serving.
 ///

@@ -50,6 +50,8 @@ const BACKLOG_PERCENT: u64 = 50;
 const BACKLOG_DURATION_MAX: Duration = Duration::from_secs(8);
 /// Percentage of evictions during which the disks of a remaining region stall.
 const LAGGING_PERCENT: u64 = 50;
+/// Time for the last packets of a failed region to arrive.
+const TRANSIT_TIME_MAX: Duration = Duration::from_millis(200);
 /// Percentage of decommissions that are first canceled, and the maximum delay of the cancellation.
 const CANCELED_PERCENT: u64 = 25;
 const CANCEL_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -213,6 +215,16 @@ fn power_off(world: &mut World, region: RegionId) {
     }
 }
 
+/// Discards the frames that a network partition has delayed, which a machine without power cannot
+/// retransmit. An eviction cannot check an object whose row arrives between its survey and its fence.
+fn drop_delayed_frames(world: &World, region: RegionId) {
+    for site in world.sites_of(region) {
+        for peer in world.sites().into_iter().filter(|peer| peer.region != region) {
+            world.fabric().reset(site, peer);
+        }
+    }
+}
+
 /// Destroys the disks of a removed region, and deletes it from `regions.toml`.
 async fn destroy(context: &Context, region: RegionId) {
     let sites = context
@@ -344,7 +356,12 @@ impl Activity for Eviction {
             // The last writes may or may not replicate.
             context.sleep(context.rng().up_to(Duration::from_secs(1))).await;
             context.world(move |world| power_off(world, region)).await;
-            context.now()
+            let failed_at = context.now();
+            context.sleep(TRANSIT_TIME_MAX).await;
+            context
+                .world(move |world| drop_delayed_frames(world, region))
+                .await;
+            failed_at
         };
         let failed_at = Box::pin(with_backlog(context, region, failure)).await;
         match context.eventually(|| self.evict(context, region)).await? {

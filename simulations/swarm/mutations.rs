@@ -32,6 +32,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::SkipRepacking => only(1, 1, &[Feature::MassDeletes]),
 
         // Backups.
+        Mutation::ErasureIgnoresBackups => only(1, 1, &[Feature::EraseBeforeBackup]),
         Mutation::OverwriteBackupManifest => only(1, 1, &[Feature::Backups, Feature::ExternalFaults]),
         Mutation::RestoreTrustsMetadata => only(1, 1, &[Feature::RestoreLostObjects]),
         Mutation::RestoreCutByWallClock | Mutation::PruneByLocalClock => {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::Quotas;
 use atoll_coordinator::request::Writer;
+use atoll_core::inject_bug;
 use atoll_core::model::limits;
 use atoll_core::model::objects::{ChunkId, ChunkOwner, Remainder};
 use atoll_runtime::env::{ChunkError, ClusterClock};
@@ -49,6 +50,7 @@ const BACKUP_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Returns the age below which an erasure keeps released chunks. An erasure also removes the garbage
 /// of other keys, which a backup may still have to archive.
 pub(crate) fn erasure_delay(region: &PackRegion) -> Duration {
+    inject_bug!(ErasureIgnoresBackups, return Duration::ZERO);
     let delay = region.consumers.backup_delay(region.clock.latest_time());
     if delay < BACKUP_WAIT_MAX {
         delay

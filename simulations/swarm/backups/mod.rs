@@ -99,7 +99,8 @@ const TARGET_BUCKET: &str = "backups";
 /// A setting of the workload's namespace, which restores must preserve.
 const QUOTA_RECORDS: u64 = 5000;
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(7);
-const RETENTIONS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(3600)];
+const SHORT_RETENTION: Duration = Duration::from_secs(10);
+const LONG_RETENTION: Duration = Duration::from_secs(3600);
 /// Number of distinct object contents. Repeats refer to chunks that are archived or already pruned.
 const CONTENTS: u64 = 40;
 
@@ -206,7 +207,13 @@ pub async fn restore_copy(context: &Context, namespace: &str, at: WallTime) -> R
 }
 
 fn retention(plan: &Plan) -> Duration {
-    *plan.rng("backup retention").pick(&RETENTIONS)
+    // A backup stops reporting missing data when that data expires.
+    if plan.has(Feature::EraseBeforeBackup) {
+        return LONG_RETENTION;
+    }
+    *plan
+        .rng("backup retention")
+        .pick(&[SHORT_RETENTION, LONG_RETENTION])
 }
 
 /// Returns whether a node may read a damaged file.

@@ -381,6 +381,8 @@ pub enum Mutation {
     PruneChunksOfLog,
     /// A prune expires restore points according to the local clock alone.
     PruneByLocalClock,
+    /// An erasure removes the garbage of other keys before a backup has archived it.
+    ErasureIgnoresBackups,
     /// An upgraded node writes its newest formats before the upgrade is finalized.
     UseFormatBeforeFinalize,
     /// An upgrade is finalized without the nodes that are unreachable.

@@ -80,6 +80,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
 
         // Sinks, encryption and authentication.
         Mutation::SinkSkipsUndelivered => only(1, 1, &[Feature::Sinks, Feature::Crashes]),
+        Mutation::SinkReadsOnlyLocalLog => only(2, 1, &[Feature::Sinks, Feature::LoseMajority]),
         Mutation::ReleaseLogAtStalePosition => only(1, 3, &[Feature::Sinks, Feature::StaleMetadata]),
         Mutation::SinkIgnoresKeyOrder | Mutation::ReplayDiscardsRejected => only(1, 1, &[Feature::Sinks]),
         Mutation::RewrapOnlyInMemory | Mutation::AdoptMistakenRootKey | Mutation::EncryptOnlyValues => {

@@ -78,9 +78,11 @@ impl Disaster {
         survivors.retain(|site| !lost.contains(site));
         let disaster = Self { rng, lost, survivors };
         // The survivors fall behind, and their last entries may be replaced on the lost nodes.
-        if disaster.rng.percent(60) {
+        let isolation = params.rollback.and_then(|rollback| rollback.survivor_isolation);
+        if isolation.is_some() || disaster.rng.percent(60) {
             disaster.set_partitioned(world, true);
-            run_for(world, Duration::from_millis(disaster.rng.between(500, 5000)));
+            let drawn = Duration::from_millis(disaster.rng.between(500, 5000));
+            run_for(world, isolation.unwrap_or(drawn));
         }
         disaster.stop_lost_nodes(world);
         disaster.set_partitioned(world, false);

@@ -73,8 +73,10 @@ pub struct Rollback {
     is_clock_restored: bool,
     /// How many times the same snapshots are restored.
     restores: u64,
-    /// Nodes are [destroyed](crate::campaigns::lost_quorum) instead of restored, and the other fields are unused.
+    /// Nodes are [destroyed](crate::campaigns::lost_quorum) instead of restored, and the fields above are unused.
     pub is_quorum_lost: bool,
+    /// Time for which the survivors are partitioned before the quorum is lost. Random if `None`.
+    pub survivor_isolation: Option<Duration>,
 }
 
 /// Returns the run for a seed. Every 14 consecutive seeds cover each shape with peers reachable and
@@ -114,6 +116,7 @@ pub fn params(seed: u64) -> RunParams {
         is_clock_restored: restored as u64 == nodes && rng.percent(20),
         restores: *rng.pick(&[1, 1, 1, 2]),
         is_quorum_lost: false,
+        survivor_isolation: None,
     });
     params
 }
@@ -241,11 +244,18 @@ impl Rollback {
         is_clock_restored: false,
         restores: 1,
         is_quorum_lost: false,
+        survivor_isolation: None,
     };
 
     pub const LOST_QUORUM: Self = Self {
         is_quorum_lost: true,
         ..Self::ACROSS_SPLIT
+    };
+
+    /// Loses a quorum that has had time to replace the survivors' last entries.
+    pub const LOST_QUORUM_AFTER_FAILOVER: Self = Self {
+        survivor_isolation: Some(Duration::from_secs(8)),
+        ..Self::LOST_QUORUM
     };
 
     /// Restores a single-node region while the other region is unreachable.

@@ -82,6 +82,7 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
             regions: 2,
             partitions: 4,
             faults: Faults::default(),
+            rollback: Some(Rollback::LOST_QUORUM_AFTER_FAILOVER),
             ..lost_quorum::params(2 * seed - 1)
         };
     }

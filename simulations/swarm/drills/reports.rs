@@ -57,8 +57,10 @@ async fn fill_object_disk(context: &Context) -> Result<(), String> {
     let disk = context
         .world(move |world| Arc::clone(&world.machine(site).disk))
         .await;
-    disk.chunks().mark_full();
-    disk.shards.mark_full();
+    for disk in disk.with_copies() {
+        disk.chunks().mark_full();
+        disk.shards.mark_full();
+    }
     let status = check_degraded(context, site, "disks are full").await?;
     let report = &status["durability"];
     if report["age_ms"].as_u64().map(Duration::from_millis) > Some(REACTION_TIME) {
@@ -67,8 +69,10 @@ async fn fill_object_disk(context: &Context) -> Result<(), String> {
             format!("the report of {site} predates its full disk: {report}"),
         );
     }
-    disk.chunks().clear_full();
-    disk.shards.clear_full();
+    for disk in disk.with_copies() {
+        disk.chunks().clear_full();
+        disk.shards.clear_full();
+    }
     Ok(())
 }
 

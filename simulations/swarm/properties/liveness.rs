@@ -23,6 +23,9 @@ const SKIPS_MAX: u32 = 14;
 const SKIP_MAX: Duration = Duration::from_secs(8 * 24 * 3600);
 /// Time that the workers get after the first skip. Each further skip adds as much.
 const WORK_TIME: Duration = Duration::from_secs(1);
+/// Longer than the default pack interval. The scan that directly follows a skip may achieve nothing,
+/// because the nodes briefly suspect each other.
+const LONG_WORK_TIME: Duration = Duration::from_secs(65);
 
 /// Applies `check` to every running engine of `regions`.
 fn check_engines(
@@ -192,7 +195,14 @@ pub async fn skip_until(
         skips += 1;
         let skipped = SKIP_MAX.min(GRACE * 2_u32.pow(skips));
         context.world(move |world| world.skip(skipped)).await;
-        context.sleep(WORK_TIME * skips).await;
+        let is_long = skips == SKIPS_MAX / 2 || skips == SKIPS_MAX;
+        context
+            .sleep(if is_long {
+                LONG_WORK_TIME
+            } else {
+                WORK_TIME * skips
+            })
+            .await;
     }
 }
 

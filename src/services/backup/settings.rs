@@ -1,7 +1,7 @@
 //! Determines the settings that a restore changes, and the differences that remain.
 //!
 //! The settings are destructured without `..`, so a new setting does not compile until this file
-//! handles it. Bucket documents are copied whatever their names.
+//! handles it. Bucket documents are copied whatever their names, except for the mark of a deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::namespaces::usage::Quota;
 use atoll_core::model::namespaces::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::objects::bucket::{
-    ACL, Bucket, BucketChange, LIFECYCLE, NOTIFICATION, OBJECT_LOCK, POLICY, Versioning,
+    ACL, Bucket, BucketChange, DELETING, LIFECYCLE, NOTIFICATION, OBJECT_LOCK, POLICY, Versioning,
 };
 
 /// The inputs for restoring the settings of one namespace or tenant.
@@ -106,6 +106,8 @@ impl SettingsPlan<'_> {
             owner,
             documents,
         };
+        // The mark would block the writes of the restore and of clients.
+        wanted.documents.remove(DELETING);
         // These documents name the original bucket, or would expose or expire a copy.
         if self.source != *self.destination {
             for name in [POLICY, ACL, LIFECYCLE, NOTIFICATION] {
@@ -184,7 +186,7 @@ pub(super) fn differences(wanted: &NamespaceConfiguration, live: &NamespaceConfi
         settings.push(("versioning", *versioning == live.versioning));
         settings.push(("owner", *owner == live.owner));
         let names: BTreeSet<_> = documents.keys().chain(live.documents.keys()).collect();
-        for name in names {
+        for name in names.into_iter().filter(|name| name.as_str() != DELETING) {
             settings.push((name.as_str(), documents.get(name) == live.documents.get(name)));
         }
     }
@@ -203,4 +205,30 @@ fn protection_change(live: &Bucket, wanted: &Bucket) -> Option<BucketChange> {
         versioning: Some(wanted.versioning),
         documents: BTreeMap::from_iter(lock.map(|text| (OBJECT_LOCK.to_owned(), Some(text.clone())))),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mark_of_a_deletion_is_not_restored() {
+        let name = Namespace::from_stored("photos").unwrap();
+        let mut marked = Bucket::default();
+        marked.documents.insert(DELETING.to_owned(), String::new());
+        let plan = SettingsPlan {
+            source: name.clone(),
+            destination: &name,
+            wanted: NamespaceConfiguration::default(),
+            live: NamespaceConfiguration::default(),
+            replaces_settings: true,
+            region: "us".parse().unwrap(),
+            bucket_id: 1,
+            global_bucket_names: false,
+        };
+        let [Some(BucketChange::Create(created)), None] = plan.bucket_changes(&marked) else {
+            panic!("expected only a creation");
+        };
+        assert!(!created.is_being_deleted());
+    }
 }

@@ -291,7 +291,7 @@ impl DepartureSurvey {
         let list = self.peers.list();
         let mut others: Vec<RegionId> = list.voters().collect();
         others.retain(|region| *region != lost && !self.peers.connections(region).is_empty());
-        if others.is_empty() || !list.is_linked(&lost) {
+        if !list.is_linked(&lost) {
             return Ok(());
         }
         let mut reports = Vec::new();
@@ -302,6 +302,7 @@ impl DepartureSurvey {
         let deadline = Instant::now() + RELAY_TIMEOUT;
         let mut retrier = RetryPolicy::BACKGROUND.start();
         loop {
+            // Draining also applies the changes that are still waiting for the local disk.
             let local = self.drained_vectors(list.epoch()).await?;
             let missing = changes.count_beyond(&FinalChanges::of(lost, [&local]));
             if missing == 0 {

@@ -47,18 +47,21 @@
 //!
 //! # Making changes
 //!
-//! - **Endpoint:** add an `Endpoint` to the `ENDPOINTS` next to its handler, and list any new table in
-//!   `routes`. The entry determines routing, authorization and the OpenAPI document. List the
-//!   endpoint's role in `docs/reference/permissions.md`, which a test checks.
+//! - **Endpoint:** add an `Endpoint` to the `ENDPOINTS` next to its handler, and list any new table
+//!   in `routes`. The entry determines routing, authorization and the OpenAPI document. List the
+//!   endpoint's role in `docs/reference/permissions.md`, which a test checks. If the endpoint
+//!   returns a new kind of tenant data, seed that data in `tests/in_process/api/canaries.rs`.
 //! - **Bucket setting:** add a `Document` variant in `s3/buckets/documents.rs`, the operations in
-//!   `s3/operations.rs`, and the subresource in `s3/access_log/record.rs`. `s3/mod.rs` lists all
-//!   steps.
+//!   `s3/operations.rs`, and the subresource in `s3/access_log/record.rs`. `s3/mod.rs` explains how
+//!   to store and apply the setting. Describe the setting in `docs/reference/s3.md`, and add it to
+//!   `SEEDS` in `tests/in_process/api/canaries.rs`.
 //! - **Record operation:** add a `Handler::Write` entry to the record type's file in `v1/data`. Its
 //!   function builds the `Operation`. `v1/data/batch.rs` renders the effect. If the operation
 //!   accepts no TTL, list it in `v1/data/operation_input.rs`. Add the operation to both client
-//!   libraries in `src/clients/`.
+//!   libraries in `src/clients/`. Describe the operation in `docs/concepts/data-model.md`.
 //! - **Admin job:** implement it in `atoll_services`, define its bodies and calls in
-//!   `atoll_client::admin`, and add its handlers to `v1/cluster`.
+//!   `atoll_client::admin`, and add its handlers to `v1/cluster`. Show its progress in
+//!   `console/assets/jobs.js`.
 //! - **Component for a handler:** add a field in `state`, and set it in `construction`.
 //! - **Error:** add a `Code` in `problem`, and map the request error to it in `errors`.
 // Proving that a future is `Send` descends through every component that it references.

@@ -36,9 +36,9 @@
 //! # Making changes
 //!
 //! - **Command:** add a module with the arguments and a `run` function to a group in `commands`,
-//!   and a variant to `ClientCommand` and its `run`. The request belongs in `atoll_client::admin`.
-//!   Print with `Context::show`, which handles `--json`. `commands/cluster/upgrade.rs` is a short
-//!   example.
+//!   and a variant to `ClientCommand` and its `run` in `lib.rs`. The request belongs in
+//!   `atoll_client::admin`. Print with `Context::show`, which handles `--json`.
+//!   `commands/cluster/upgrade.rs` is a short example.
 //! - **Admin job:** start the job, then follow it with `progress::Poller` unless `--no-wait` is
 //!   given, as `commands/data/erase.rs` does.
 //! - **Namespace or bucket setting:** extend `NamespacePutArgs` in `commands/data/namespace.rs`, or

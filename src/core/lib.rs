@@ -42,7 +42,8 @@
 //!   is a format change, and needs a sample in `tests/fuzz/seeds/peer_requests.rs`.
 //! - **A bucket setting:** name its document in `model/objects/bucket.rs`, and parse it in
 //!   `src/api/s3/`. Declare its permissions in `model/security/policy/permission.rs`. Documents
-//!   replicate with the namespace configuration.
+//!   replicate with the namespace configuration. Record new permissions in
+//!   `tests/formats/unreleased.txt`, and define any size limit in `model/limits/objects.rs`.
 //! - **A configuration option:** extend `raw.rs`, `parse.rs` and `options.rs` in `config/`.
 //!   Describe the option in `regions.toml`, and run `scripts/ci/docs --generate`.
 //! - **A request between nodes:** append it in `format/requests.rs`, and declare its permitted

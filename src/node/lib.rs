@@ -37,7 +37,8 @@
 //! # Making changes
 //!
 //! - **A component or worker:** add it to the `construction.rs` of its crate. Components of
-//!   `atoll_replication` are built in `wiring/` instead.
+//!   `atoll_replication` are built in `wiring/` instead. If a service needs its own supervisor,
+//!   create the subtree in `engine/base.rs`, and start and stop the service in `engine/mod.rs`.
 //! - **A request between nodes:** dispatch it in `peer_requests.rs`, and supply the component that
 //!   handles it in `wiring/peer_requests.rs`.
 //! - **A metric:** write it in the matching file of `metrics/`, and run

@@ -40,7 +40,9 @@
 //!   apply to a copy of the bucket, exclude it in `bucket_changes`.
 //! - **System table in `_iam`:** restore it in `backup/system_records.rs`, or add it to
 //!   `OPERATIONAL_PREFIXES` in that file. A whole restore warns about any other table.
-//! - **Admin job:** follow the steps in `jobs/mod.rs`.
+//! - **Admin job:** follow the steps in `jobs/mod.rs`. Pin the job's record in
+//!   `tests/formats/roots.rs`. Its limits, and any types that lower crates read, belong in
+//!   `model/limits` and `model/services` of `atoll-core`.
 //! - **Service or worker:** create and start it in `construction.rs`, or in `cluster_metadata.rs`
 //!   if it exists once per node. List a worker in `docs/operations/workers.md` and in
 //!   `tests/in_process/cluster/workers.rs`.

@@ -117,6 +117,11 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
     if let Some(case) = split_case(bug) {
         return case.params(seed.saturating_sub(1));
     }
+    biased_params(seed, nodes, bug)
+}
+
+/// Returns a run of the default campaign, with the workload and faults adjusted to expose `bug`.
+fn biased_params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
     let nodes = if MULTI_NODE_MUTATIONS.contains(&bug) {
         3
     } else {

@@ -408,6 +408,7 @@ async fn serve(
 
 /// Starts a new incarnation after a torn write, unless the store belongs to a Raft member. This
 /// mirrors the code that opens a RocksDB store.
+#[allow(clippy::result_large_err, reason = "the storage port returns this error type")]
 pub(super) fn handle_torn_tail(disk: &SimDisk, now: WallTime) -> Result<(), StartError> {
     if stored_bootstrap(disk)?.region_in_use().is_some() {
         disk.recorder.reached("Raft member restarted after a torn write");

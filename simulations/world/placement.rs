@@ -74,6 +74,7 @@ impl Mounted {
         }
     }
 
+    #[allow(clippy::result_large_err, reason = "the storage port returns this error type")]
     fn open_copy(&self, copy: CopyId, expected: &ExpectedIdentity) -> Result<OpenCopy, StartError> {
         let disk = self.disk.create_copy(copy);
         let path = Path::new(PATH);

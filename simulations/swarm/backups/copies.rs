@@ -53,7 +53,7 @@ impl RestoredCopy {
             match self.compare(context, &name, &job, cut).await {
                 Ok(()) => context.reached("restored copy matches the ledger"),
                 Err(problem) => {
-                    context.violation(Property::Honesty, format!("{problem}; expected {cut:?}; {job}"))
+                    context.violation(Property::Honesty, format!("{problem}; expected {cut:?}; {job}"));
                 }
             }
         }

@@ -235,7 +235,7 @@ async fn use_temporary(context: &Context) {
     }
     match deleted.outcome() {
         Outcome::Acknowledged => {
-            context.violation(Property::Safety, format!("both succeeded: {bound} and {deleted}"))
+            context.violation(Property::Safety, format!("both succeeded: {bound} and {deleted}"));
         }
         Outcome::Rejected => context.reached("binding prevented the deletion of a placement"),
         Outcome::Unknown => {}

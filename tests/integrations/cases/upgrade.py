@@ -35,6 +35,11 @@ def wait_for_level(node):
     until("every node is at the new level", is_uniform)
 
 
+def check_relay(entry, target):
+    status = entry.get("/v1/cluster/status", {"Atoll-Target": f"{target.region}/{target.name}"})
+    check_equal(f"the node behind {entry.name}", {"node": status["node"]}, {"node": target.name})
+
+
 def finalize_in_console(sandbox, node):
     console = Console(sandbox, f"{node.url}/console")
     console.open("regions")
@@ -94,6 +99,10 @@ def upgrade(sandbox):
         replace(west, old, signal.SIGKILL)
     note("comparing the digests of both releases")
     cluster.converge()
+    note("relaying requests between the releases")
+    for old_node in second, west:
+        check_relay(first, old_node)
+        check_relay(old_node, first)
     points = {create_point(first): dict(expected["shop"])}
 
     done = sum(load.counts)

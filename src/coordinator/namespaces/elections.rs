@@ -29,6 +29,9 @@ use crate::routing::ClusterRegions;
 /// longer than the usual request timeout plus replication lag.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The highest value that `max_clock_drift_ms` can have in any region.
+const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
+
 /// A proposed arbiter, and the epoch in which that region joined.
 pub type ArbiterCandidate = (RegionId, Option<Epoch>);
 
@@ -40,6 +43,15 @@ pub struct BucketNameReservation {
     /// updates that record, which ends the reservation.
     claimed_at: Hlc,
     expires_at: WallTime,
+}
+
+impl BucketNameReservation {
+    /// Returns whether the reservation has timed out. An expiration time that is too far ahead stems
+    /// from a fast clock, and must not block the name until it is reached.
+    fn is_expired(&self, now: WallTime) -> bool {
+        let latest = now.plus(RESERVATION_TIMEOUT + CLOCK_DRIFT_MAX);
+        self.expires_at <= now || self.expires_at > latest
+    }
 }
 
 /// Elects the region that assigns a first home region, and the tenant that gets a bucket name.
@@ -124,20 +136,22 @@ impl ArbiterElections {
             return Ok(());
         }
         let claim = self.settings_store.read(&name_claim_record(bucket))?;
-        let proposed = BucketNameReservation {
-            bucket: bucket.clone(),
-            claimed_at: claim.map_or(Hlc::ZERO, |claim| claim.version.hlc),
-            expires_at: self.clock.now().plus(RESERVATION_TIMEOUT),
-        };
+        let claimed_at = claim.map_or(Hlc::ZERO, |claim| claim.version.hlc);
         let mut decision = Decision {
             subject: &format!("name:{}", bucket.unqualified_name()),
             instance: 0,
             voters: &voters,
         };
         let is_active = |reservation: &BucketNameReservation| {
-            reservation.claimed_at >= proposed.claimed_at && self.clock.now() < reservation.expires_at
+            reservation.claimed_at >= claimed_at && !reservation.is_expired(self.clock.now())
         };
         loop {
+            // Each attempt reads the clock, because a jump makes an earlier proposal expire.
+            let proposed = BucketNameReservation {
+                bucket: bucket.clone(),
+                claimed_at,
+                expires_at: self.clock.now().plus(RESERVATION_TIMEOUT),
+            };
             decision.instance = match self.decide(decision, &proposed, executor, deadline).await? {
                 Ok(chosen) if !is_active(&chosen) => decision.instance.saturating_add(1),
                 Ok(chosen) if chosen.bucket == *bucket => return Ok(()),
@@ -178,4 +192,23 @@ fn outdated_error() -> RequestError {
         "this region has not received the namespace's latest configuration: nothing was changed; \
          try again",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reservation_made_by_a_fast_clock_is_expired() {
+        let reserved_at = WallTime::from_millis(10_000_000);
+        let reservation = BucketNameReservation {
+            bucket: "photos".parse().unwrap(),
+            claimed_at: Hlc::ZERO,
+            expires_at: reserved_at.plus(RESERVATION_TIMEOUT),
+        };
+        assert!(!reservation.is_expired(reserved_at));
+        assert!(!reservation.is_expired(reserved_at.minus(CLOCK_DRIFT_MAX)));
+        assert!(reservation.is_expired(reserved_at.minus(2 * CLOCK_DRIFT_MAX)));
+        assert!(reservation.is_expired(reservation.expires_at));
+    }
 }

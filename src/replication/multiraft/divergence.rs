@@ -48,7 +48,7 @@ impl Salvager {
             subject: Subject::Rows,
             severity: Severity::AtRisk,
             summary: "writes are blocked until nodes that were restored from snapshots have a quorum to merge newer writes".to_owned(),
-            remedy: "Start the unreachable nodes, or run `atoll node recover` if they are lost.".to_owned(),
+            remedy: "Start the unreachable nodes, or run `atoll node recover` if they are lost. If all nodes are running, run it without node names.".to_owned(),
         });
         self.conditions.set("divergence", condition);
     }

@@ -113,6 +113,10 @@ impl QuorumRecovery {
     /// Returns [`RecoverError`]. Nothing was changed unless it is [`RecoverError::Interrupted`].
     pub async fn recover(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
         let first = self.plan(named).await?;
+        if named.is_empty() && first.groups.is_empty() {
+            // Fencing would declare a loss of writes, although nothing was lost.
+            return Ok(first);
+        }
         let fence = |node| self.send(node, RecoveryStep::Fence(first.lost.clone()));
         broadcast(&first.survivors, |member| fence(member.node))
             .try_all()

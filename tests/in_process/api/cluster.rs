@@ -237,7 +237,7 @@ async fn single_node_region_rejects_membership_changes() {
     rejected.problem_containing(400, "invalid_request", "use true or false");
     let rejected = server.call("POST /v1/cluster/nodes/recover?lost=us-east-2").await;
     rejected.problem_containing(409, "conflict", "no quorum to recover");
-    for query in ["", "?lost=", "?lost=a,EU"] {
+    for query in ["?lost=,", "?lost=a,EU"] {
         let rejected = server
             .call(&format!("POST /v1/cluster/nodes/recover{query}"))
             .await;

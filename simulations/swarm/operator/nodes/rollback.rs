@@ -14,12 +14,13 @@ use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_runtime::env::store::{Durability, Store as _, WriteSet};
 use atoll_storage::PackCatalog;
-use atoll_storage::partition::read_position;
+use atoll_storage::partition::{read_applied, read_position};
 use parking_lot::Mutex;
 
 use super::machines::REPLACEMENT_TIME;
 use super::{
-    ATTEMPTS_MAX, Claim, PAUSE, Repeated, Steps, commands, in_region, machines, members, membership,
+    ATTEMPTS_MAX, Claim, PAUSE, POLL_INTERVAL, Repeated, Steps, commands, in_region, machines, members,
+    membership,
 };
 use crate::evidence::Moment;
 use crate::runner::params::DEFAULT_REPLICAS;
@@ -72,6 +73,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PACKING_TIME: Duration = Duration::from_secs(4);
 /// Percentage of restores in which the intact nodes start later, so that the older state prevails.
 const LATE_START_PERCENT: u64 = 50;
+/// Time after a rollback at which the operator investigates an unfinished merge.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Repeats a procedure after which a region may start a new pack catalog.
 struct Rollbacks(Steps);
@@ -79,7 +82,11 @@ struct Rollbacks(Steps);
 #[async_trait]
 impl Activity for Rollbacks {
     async fn run(&self, context: &Context) -> Result<(), String> {
-        Repeated(self.0).run(context).await?;
+        tokio::select! {
+            biased;
+            result = Box::pin(repeat_until_merged(context, self.0)) => result?,
+            result = Box::pin(watch_merges(context)) => result?,
+        }
         let regions = std::mem::take(&mut *context.shared::<RolledBack>().0.lock());
         for region in regions {
             in_region(context, region, Box::pin(claim_targets(context, region))).await?;
@@ -95,6 +102,96 @@ impl Activity for Rollbacks {
         }
         Ok(())
     }
+}
+
+/// A rollback whose writes are back in the region, but possibly only on a diverged replica.
+#[derive(Debug, Clone)]
+struct Merge {
+    region: RegionId,
+    since: Moment,
+    expected: Arc<Progress>,
+}
+
+impl Merge {
+    /// Returns whether every replica in the region has the expected writes.
+    fn is_complete(&self, world: &World) -> bool {
+        for site in world.members_of(self.region) {
+            let disk = Arc::clone(&world.machine(site).disk);
+            for ((_, partition), vectors) in &self.expected.0 {
+                let has_replica =
+                    read_applied(disk.contents(), *partition).is_ok_and(|applied| applied.last.is_some());
+                let has_writes = read_position(disk.contents(), *partition)
+                    .is_ok_and(|position| vectors.iter().all(|vector| position.vector.covers_all(vector)));
+                if has_replica && !has_writes {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// The region stays available during the recovery, and a delete cannot affect a missing record.
+    fn excuse_deletes(&self, context: &Context) {
+        context.ledger().excuse(|_, write| {
+            write.region == self.region && write.value.is_none() && write.sent >= self.since
+        });
+    }
+}
+
+/// The unfinished merges. The next rollback does not wait for them.
+#[derive(Default)]
+struct Merges(Mutex<Vec<Merge>>);
+
+async fn repeat_until_merged(context: &Context, steps: Steps) -> Result<(), String> {
+    Repeated(steps).run(context).await?;
+    let attempt = || async move {
+        let pending = context.shared::<Merges>().0.lock().clone();
+        if pending.is_empty() {
+            return Ok(());
+        }
+        Err(format!("some replicas are missing the writes of {pending:?}"))
+    };
+    context.eventually(attempt).await
+}
+
+/// Follows the unfinished merges. Returns only if a command fails.
+async fn watch_merges(context: &Context) -> Result<(), String> {
+    loop {
+        context.sleep(POLL_INTERVAL).await;
+        let pending = context.shared::<Merges>().0.lock().clone();
+        for merge in pending {
+            let region = merge.region;
+            let checked = merge.clone();
+            let is_complete = context.world(move |world| checked.is_complete(world)).await;
+            merge.excuse_deletes(context);
+            if is_complete || !context.regions().contains(&region) {
+                context
+                    .shared::<Merges>()
+                    .0
+                    .lock()
+                    .retain(|other| other.region != region || other.since != merge.since);
+            } else if context.now() >= merge.since + MERGE_TIMEOUT {
+                in_region(context, region, Box::pin(unblock_merge(context, region))).await?;
+            }
+        }
+    }
+}
+
+/// Runs `node recover` without node names if the region reports a merge that has no quorum.
+async fn unblock_merge(context: &Context, region: RegionId) -> Result<(), String> {
+    let health = context.send(region, &Call::get("/health/region")).await;
+    if !health.text().contains("quorum to merge") {
+        return Ok(());
+    }
+    // The plan is rejected while a node is unreachable.
+    let plan = context
+        .send(region, &Call::post("/v1/cluster/nodes/recover"))
+        .await;
+    if plan.status() == Some(200) {
+        commands::recover(context, region, &[]).await?;
+        context.reached("quorum recovered without a lost node");
+    }
+    Ok(())
 }
 
 /// The regions that have yet to claim their targets after a rollback.
@@ -224,7 +321,7 @@ async fn kill_when_replicated(context: &Context, victims: &[Site]) -> bool {
     false
 }
 
-/// Waits until the region has recovered its writes, as `atoll digest --wait` does.
+/// Waits until each write is on some node of the region, and leaves the rest to [`watch_merges`].
 async fn wait_for_recovery(context: &Context, region: RegionId, since: Moment) -> Result<(), String> {
     let live = context.regions();
     let expected = context
@@ -248,10 +345,13 @@ async fn wait_for_recovery(context: &Context, region: RegionId, since: Moment) -
     };
     context.eventually(attempt).await?;
     context.shared::<RolledBack>().0.lock().insert(region);
-    // The region stays available during the recovery, and a delete cannot affect a missing record.
-    context
-        .ledger()
-        .excuse(|_, write| write.region == region && write.value.is_none() && write.sent >= since);
+    let merge = Merge {
+        region,
+        since,
+        expected,
+    };
+    merge.excuse_deletes(context);
+    context.shared::<Merges>().0.lock().push(merge);
     Ok(())
 }
 

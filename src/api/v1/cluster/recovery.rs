@@ -48,7 +48,7 @@ fn describe_group(plan: &GroupRecovery) -> RecoveredGroup {
 }
 
 async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let names = http.query.text("lost").unwrap_or_default().split(',');
+    let names = http.query.text("lost").unwrap_or_default().split_terminator(',');
     let lost: Result<BTreeSet<NodeId>, _> = names.map(str::parse).collect();
     let lost = lost.map_err(|error| {
         Problem::invalid(format!(

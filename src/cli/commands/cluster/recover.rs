@@ -27,8 +27,8 @@ Example:
 )]
 #[allow(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub(crate) struct RecoverArgs {
-    /// Names of all lost nodes
-    #[arg(required = true, value_name = "NODE")]
+    /// Names of all lost nodes, if any
+    #[arg(value_name = "NODE")]
     lost: Vec<NodeId>,
     /// Print the plan and change nothing
     #[arg(long, conflicts_with = "yes")]
@@ -125,9 +125,14 @@ async fn wait(client: &Client, plan: &Recovery) -> Result<(), CliError> {
 }
 
 fn describe(plan: &Recovery) -> String {
+    let lost = if plan.lost.is_empty() {
+        "none".to_owned()
+    } else {
+        plan.lost.join(", ")
+    };
     let mut lines = vec![
         format!("recovery plan for region {}", plan.region),
-        format!("lost nodes, to be fenced permanently: {}", plan.lost.join(", ")),
+        format!("lost nodes, to be fenced permanently: {lost}"),
         format!("surviving nodes: {}", plan.survivors.join(", ")),
         String::new(),
         describe_groups(plan),

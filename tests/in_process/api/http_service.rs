@@ -223,8 +223,11 @@ async fn disk_failure_rejects_writes_but_not_reads() {
     ] {
         assert_unavailable(target, json!(false)).await;
     }
-    let response = server.call("POST /v1/cluster/links/eu-west/pause").await;
-    response.problem(503, "unavailable");
+    // Link changes use the reserve, because resuming a link releases the logs that filled the disk.
+    for action in ["pause", "resume"] {
+        let target = format!("POST /v1/cluster/links/eu-west/{action}");
+        server.call(&target).await.expect(204);
+    }
     assert_eq!(server.call(GET).await.expect(200).body, "old");
     store.clear_full();
     server.body(PUT, "old").await.expect(204);

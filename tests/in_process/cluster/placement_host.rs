@@ -13,7 +13,7 @@ use axum::http::Request;
 use serde_json::json;
 
 use crate::cluster::workers::start_full_node;
-use crate::harness::{ClusterBuilder, ClusterNode, DEADLINE, TestCluster, until};
+use crate::harness::{ClusterBuilder, ClusterNode, DEADLINE, TestCluster, s3_client, until};
 
 const EU: &str = "/v1/cluster/placements/eu";
 const KEY: &str = "/v1/data/shop/registers/k";
@@ -134,11 +134,12 @@ async fn snapshot_from_before_a_second_member_starts_a_new_incarnation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resyncing_region_does_not_report_a_bucket_as_missing() {
-    let mut cluster = regions(&["a", "b"]).start_with_bucket().await;
-    cluster.stop_node("a-1").await;
-    cluster.stop_node("b-1").await;
-    cluster.start_new_nodes(&["a-1"]).await;
-    cluster[0].s3("GET /photos/k", &[], "").await.expect(503);
+    let mut cluster = regions(&["eu", "us"]).start_with_bucket().await;
+    cluster.stop_node("eu-1").await;
+    cluster.stop_node("us-1").await;
+    cluster.start_new_nodes(&["eu-1"]).await;
+    let response = s3_client::send(&cluster[0], "GET /photos/k", &[], "").await;
+    response.expect(503);
     cluster.stop().await;
 }
 

@@ -7,7 +7,7 @@ use atoll_core::model::ids::{PartitionId, RegionId};
 use axum::body::Body;
 use axum::http::Request;
 
-use crate::campaigns::rollback::{Rollback, run_for};
+use crate::campaigns::rollback::{CLIENT_TIMEOUT, NAMESPACE, Rollback, run_for};
 use crate::faults::chaos::CRASH_STEPS_MAX;
 use crate::rng::Rng;
 use crate::runner::params::{DEFAULT_REPLICAS, Faults, RunParams};
@@ -28,6 +28,8 @@ pub const SEEDS_THAT_REACH_ALL: u64 = 40;
 
 /// Maximum number of times that the operator runs the command, once per second.
 const ATTEMPTS_MAX: usize = 30;
+/// Number of writes to each isolated survivor, which suffices to reach most partitions.
+const ISOLATED_WRITES: usize = 8;
 
 /// Returns the run for a seed. Odd seeds have regions of three nodes, and even seeds of five.
 pub fn params(seed: u64) -> RunParams {
@@ -74,13 +76,22 @@ impl Disaster {
         let mut lost: Vec<Site> = survivors.iter().copied().filter(is_voter).collect();
         let first = rng.index(lost.len());
         lost.rotate_left(first);
+        let isolation = params.rollback.and_then(|rollback| rollback.survivor_isolation);
+        if isolation.is_some() {
+            // Only a leader appends entries while it is isolated, so a leader must survive.
+            lost.sort_by_key(|site| {
+                world
+                    .handles(*site)
+                    .map(|node| node.groups.leads_group(partition))
+            });
+        }
         lost.truncate((lost.len() / 2 + 1 + rng.index(2)).min(survivors.len() - 1));
         survivors.retain(|site| !lost.contains(site));
         let disaster = Self { rng, lost, survivors };
         // The survivors fall behind, and their last entries may be replaced on the lost nodes.
-        let isolation = params.rollback.and_then(|rollback| rollback.survivor_isolation);
         if isolation.is_some() || disaster.rng.percent(60) {
             disaster.set_partitioned(world, true);
+            disaster.write_to_survivors(world);
             let drawn = Duration::from_millis(disaster.rng.between(500, 5000));
             run_for(world, isolation.unwrap_or(drawn));
         }
@@ -101,6 +112,23 @@ impl Disaster {
             for lost in &self.lost {
                 world.fabric().set_blocked(*survivor, *lost, is_partitioned);
                 world.fabric().set_blocked(*lost, *survivor, is_partitioned);
+            }
+        }
+    }
+
+    /// Sends writes that an isolated leader appends to its log, but cannot commit.
+    fn write_to_survivors(&self, world: &World) {
+        for &site in &self.survivors {
+            for number in 0..ISOLATED_WRITES {
+                let gateway = world.gateway();
+                let request = Request::put(format!("/v1/data/{NAMESPACE}/registers/isolated-{number}"))
+                    .body(Body::from("value"))
+                    .expect("the key needs no escaping");
+                world.spawn_client(async move {
+                    gateway
+                        .call_one_of(&[site], request, Duration::ZERO, CLIENT_TIMEOUT)
+                        .await;
+                });
             }
         }
     }

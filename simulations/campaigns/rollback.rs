@@ -29,7 +29,7 @@ use crate::world::recorder::Recorder;
 use crate::world::site::Site;
 use crate::world::{CallResult, Gateway, World, time};
 
-const NAMESPACE: &str = "rollback";
+pub const NAMESPACE: &str = "rollback";
 const CLIENTS: u64 = 6;
 /// Time after a restore for which a client sends `strong` reads. Usually outlasts the faults.
 const STRONG_READS_DURATION: Duration = Duration::from_secs(14);

@@ -7,6 +7,10 @@ use super::{Feature, Selection, Shape};
 /// Returns the runs that expose `bug`, or `None` if another campaign detects it.
 pub fn selection(bug: Mutation) -> Option<Selection> {
     Some(match bug {
+        // Basic workloads.
+        Mutation::MergeOnlyTwoSiblings | Mutation::MergeDropsOlderFields => only(1, 1, &[Feature::Merges]),
+        Mutation::SkipIndexUpdate | Mutation::IndexBuildSkipsObject => only(1, 1, &[Feature::Search]),
+
         // Durability and permanent losses.
         Mutation::SkipShardAdoption => only(1, 1, &[Feature::LostCatalog]),
         Mutation::SkipColdAdoption | Mutation::AdoptCorruptDownload => only(
@@ -40,6 +44,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         }
         Mutation::ReuseDamagedBackupChunks => only(1, 1, &[Feature::Backups, Feature::BackupDamage]),
         Mutation::OpenUnrestoredPlacement => only(1, 1, &[Feature::PlacementBackups, Feature::FullRestore]),
+        Mutation::OpenBeforeRestore => only(1, 1, &[Feature::Backups, Feature::FullRestore]),
         Mutation::RestorePointsNeedAllRegions => only(2, 1, &[Feature::BackupDuringOutage]),
         Mutation::RestoreReplacesNewerRows | Mutation::RestoreOmitsSetting | Mutation::PruneChunksOfLog => {
             only(1, 1, &[Feature::Backups])
@@ -48,15 +53,21 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         // Node and region procedures.
         Mutation::SweepUnknownShards => only(1, 3, &[Feature::RestoreMajority, Feature::ExplicitScheme]),
         Mutation::CheckOnlyRows => only(1, 3, &[Feature::ReplaceDisks]),
+        Mutation::ApproveEveryStop => only(1, 3, &[Feature::RollingRestarts, Feature::Crashes]),
         Mutation::SettleBeforeRebuild => only(1, 3, &[Feature::ReplaceNodes]),
         Mutation::DrainReportsEarly => only(1, 3, &[Feature::DrainNodes]),
+        Mutation::RemovalReportsEarly => only(1, 3, &[Feature::ResizeRegions]),
         Mutation::EmptyAdoptedDisks => only(1, 3, &[Feature::LoseMajority, Feature::ExplicitScheme]),
         Mutation::FullDiskRejectsDeletes => only(1, 1, &[Feature::FillDisks]),
+        Mutation::FullDiskRejectsDrops => only(1, 1, &[Feature::FillDisks]),
         Mutation::AdviseRestoreForCorruptNode => only(1, 3, &[Feature::CorruptNodes]),
         Mutation::FinalizeReportsEarly => only(2, 1, &[Feature::Upgrade]),
 
         // Placements.
         Mutation::DeleteUsedPlacement | Mutation::PinPlainKey => only(2, 1, &[Feature::Placements]),
+        Mutation::CheckBindingsOnce => only(2, 1, &[Feature::RecreatePlacements]),
+        Mutation::PauseOnlyGlobalEngine => only(2, 1, &[Feature::DrainRegions, Feature::Placements]),
+        Mutation::KeepRegionDrained => only(2, 1, &[Feature::DrainRegions]),
         Mutation::KeepObsoleteCopy
         | Mutation::RemoveMemberWithoutShipping
         | Mutation::IgnoreLateCancellation => only(2, 1, &[Feature::ChangePlacements]),
@@ -68,6 +79,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         // Deletion.
         Mutation::RestoreErasedKeys => only(1, 1, &[Feature::Erasures, Feature::Backups]),
         Mutation::AwaitIdleRegions => only(2, 1, &[Feature::Lifecycle]),
+        Mutation::KeepExpiredValues => only(1, 1, &[Feature::Ttls]),
         Mutation::ErasureSkipsChunks | Mutation::ErasureSkipsCompaction => only(1, 1, &[Feature::Erasures]),
         Mutation::ErasureSkipsLogs | Mutation::EraseLaterWrites => only(2, 1, &[Feature::Erasures]),
         Mutation::KeepDroppedRows | Mutation::ReadDroppedGeneration => only(1, 1, &[Feature::Drops]),
@@ -87,7 +99,9 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
             only(1, 1, &[Feature::Encryption])
         }
         Mutation::IgnoreBucketEncryption => only(1, 1, &[Feature::Sse]),
+        Mutation::IgnoreCustomerKey => only(1, 1, &[Feature::Sse]),
         Mutation::SkipKmsConfirmation => only(2, 1, &[Feature::KmsKeys, Feature::Partitions]),
+        Mutation::KeepDestroyedSecret => only(1, 1, &[Feature::KmsKeys]),
         Mutation::ResealWithoutWrite => only(1, 1, &[Feature::AuthKeyRotation]),
         Mutation::ConfirmAccessKeyEarly => only(2, 1, &[Feature::AccessKeys, Feature::Partitions]),
         Mutation::ResealOnlyLocalKeys => only(3, 1, &[Feature::AuthKeyRotation, Feature::Partitions]),

@@ -76,10 +76,25 @@ async fn check_region(context: &Context, region: RegionId) -> Result<(), String>
     Ok(())
 }
 
+async fn check_indexed(context: &Context, region: RegionId) -> Result<(), String> {
+    let call = Call::get(format!("/v1/data/{BUCKET}/search?q=size%3E1"));
+    let reply = context.send(region, &call).await.success()?;
+    if reply.json()["indexed"] == true {
+        return Ok(());
+    }
+    Err(format!("the search index is incomplete: {reply}"))
+}
+
 #[async_trait]
 impl Activity for Search {
     async fn prepare(&self, context: &Context) -> Result<(), String> {
         context.create(Container::bucket(BUCKET)).await?;
+        // Only a build can add this object to the index.
+        let key = Key::object(BUCKET, "initial");
+        let value = Some(Bytes::from_static(b"initial"));
+        context
+            .write(context.random_region(), &key, value, Level::Local)
+            .await;
         let call = configure(&json!({"search_index": true, "quota_bytes": QUOTA_BYTES}));
         context
             .send_until_ok(context.random_region(), &call)
@@ -108,6 +123,8 @@ impl Activity for Search {
         let enable = configure(&json!({"search_index": true}));
         context.send_until_ok(context.random_region(), &enable).await?;
         for region in context.regions() {
+            Box::pin(check_region(context, region)).await?;
+            context.eventually(|| check_indexed(context, region)).await?;
             Box::pin(check_region(context, region)).await?;
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::inject_bug;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::request::WriteRequest;
 use atoll_core::model::time::WallTime;
@@ -52,6 +53,8 @@ impl DnsDrains {
     pub fn write(&self, region: RegionId, drained: bool, now: WallTime) -> WriteRequest {
         let previous = self.0.get(&region).map_or(0, |drain| drain.version);
         let version = previous.saturating_add(1).max(now.as_micros());
-        DNS_DRAINS.put(&region, &DnsDrain { version, drained })
+        let mut drain = DnsDrain { version, drained };
+        inject_bug!(KeepRegionDrained, drain.drained |= self.is_drained(region));
+        DNS_DRAINS.put(&region, &drain)
     }
 }

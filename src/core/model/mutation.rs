@@ -206,10 +206,16 @@ pub enum Mutation {
     IgnoreLateCancellation,
     /// A placement is deleted while namespaces are bound to it.
     DeleteUsedPlacement,
+    /// A placement is deleted although a namespace was bound to it during the deletion.
+    CheckBindingsOnce,
     /// A region that has left a placement keeps its copy.
     KeepObsoleteCopy,
     /// A region outside a placement stores the idempotency key of a proxied write, not its hash.
     PinPlainKey,
+    /// A link pause does not apply to the engines of placements.
+    PauseOnlyGlobalEngine,
+    /// A region stays drained from DNS after it is resumed.
+    KeepRegionDrained,
     /// The version vector entries of retired incarnations are discarded while rows still depend on
     /// them.
     PruneLiveEntries,
@@ -217,6 +223,14 @@ pub enum Mutation {
     ResumeWithoutRewind,
     /// A change feed reports the value of a change that lost a conflict.
     FeedIgnoresConflicts,
+    /// A merge handler receives only the two newest siblings.
+    MergeOnlyTwoSiblings,
+    /// `json-merge` drops the fields that the newest sibling does not have.
+    MergeDropsOlderFields,
+    /// Writes do not update a search index.
+    SkipIndexUpdate,
+    /// Each step of a search index build omits its last object.
+    IndexBuildSkipsObject,
     /// A sink's stored position advances past events that have not been delivered.
     SinkSkipsUndelivered,
     /// After a resync, a sink skips the events that only the logs of other regions contain.
@@ -235,8 +249,12 @@ pub enum Mutation {
     EncryptOnlyValues,
     /// An object is stored without the default encryption of its bucket.
     IgnoreBucketEncryption,
+    /// The SSE-C headers of uploads and downloads are ignored.
+    IgnoreCustomerKey,
     /// A change to a KMS key is acknowledged before the other regions enforce it.
     SkipKmsConfirmation,
+    /// The destruction of a KMS key leaves its secret in place.
+    KeepDestroyedSecret,
     /// Resealing leaves the KMS keys encrypted with the previous version of `auth.key`.
     ResealWithoutWrite,
     /// Resealing succeeds without the KMS keys that other regions have not replicated yet.
@@ -293,6 +311,8 @@ pub enum Mutation {
     NoncurrentSinceCreation,
     /// A delete marker expires only after every region has made a later write.
     AwaitIdleRegions,
+    /// Expired values are hidden, but never purged.
+    KeepExpiredValues,
     /// Values with a TTL are purged at the time of the local wall clock.
     PurgeByLocalClock,
     /// A multipart upload is completed or aborted without checking that it is still in progress.
@@ -349,14 +369,20 @@ pub enum Mutation {
     SweepUnknownShards,
     /// The safety check for stopping or destroying a node ignores object data.
     CheckOnlyRows,
+    /// The safety check allows a node to stop although the region depends on it.
+    ApproveEveryStop,
     /// A membership change is reported as complete before the object data is rebuilt.
     SettleBeforeRebuild,
     /// A drain is reported as complete as soon as it is committed.
     DrainReportsEarly,
+    /// The removal of a node is reported as complete as soon as it is committed.
+    RemovalReportsEarly,
     /// A node with a new data directory deletes the shards on its object disks.
     EmptyAdoptedDisks,
     /// Deletes may not use the disk reserve.
     FullDiskRejectsDeletes,
+    /// The system records of drops and erasures may not use the disk reserve.
+    FullDiskRejectsDrops,
     /// The status advises restoring a backup when a single node is corrupt.
     AdviseRestoreForCorruptNode,
     /// A finalization succeeds as soon as one node has started it.
@@ -371,6 +397,8 @@ pub enum Mutation {
     ReuseDamagedBackupChunks,
     /// A full restore opens a placement before the placement's own backup is restored.
     OpenUnrestoredPlacement,
+    /// A full restore opens the cluster before it has written the data.
+    OpenBeforeRestore,
     /// A backup gains no restore points while a region is unreachable.
     RestorePointsNeedAllRegions,
     /// A restore without a time deletes and overwrites the writes after the newest restore point.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::state::PauseTable;
+use atoll_core::inject_bug;
 use atoll_replication::multiraft::NodeMembership;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 
@@ -31,6 +32,7 @@ pub(super) fn start(engine: &EngineComponents, global: &EngineComponents, superv
 }
 
 async fn follow_pauses([engine, global]: [Arc<PauseTable>; 2], _: Activity) -> Result<(), Failure> {
+    inject_bug!(PauseOnlyGlobalEngine, std::future::pending::<()>().await);
     engine.follow(&global).await;
     Ok(())
 }

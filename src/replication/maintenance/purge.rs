@@ -96,6 +96,7 @@ impl Purger {
     /// A purge cannot be undone, so the clock of another region must confirm the time. Otherwise a
     /// partitioned region with a fast clock would destroy values that have not expired.
     fn expired_through(&self) -> WallTime {
+        inject_bug!(KeepExpiredValues, return WallTime::from_micros(0));
         inject_bug!(PurgeByLocalClock, return self.clock.local_time());
         let tick = self.clock.tick();
         let timeout_ms = self.peers.timeout_ms();

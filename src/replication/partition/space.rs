@@ -92,6 +92,7 @@ pub(super) fn commit_share(commit: &Commit) -> ReserveShare {
 
 /// Drops, erasures, lifecycle rules and the cursors that release logs are all system records.
 fn system_share(record: &RecordId) -> ReserveShare {
+    inject_bug!(FullDiskRejectsDrops, return ReserveShare::None);
     if access_key::is_key(record) {
         ReserveShare::Essential
     } else {

@@ -279,6 +279,7 @@ impl KmsKeys {
         let started =
             |error: RequestError| error.after_commit("the KMS key was disabled and may be destroyed");
         for key in keys {
+            inject_bug!(KeepDestroyedSecret, continue);
             let destroyed = StoredKey { secret: None, ..key };
             self.store(tenant, &destroyed, admission).await.map_err(started)?;
         }

@@ -180,7 +180,9 @@ impl PlacementAdmin {
             .ok_or(PlacementError::Unknown(name))?
             .deleting;
         let started = started.ok_or(RegionListError::Superseded)?;
-        if let Err(error) = self.require_unused(name, deadline).await {
+        let mut unused = self.require_unused(name, deadline).await;
+        inject_bug!(CheckBindingsOnce, unused = Ok(()));
+        if let Err(error) = unused {
             self.change(deadline, &|list| list.abort_deletion(name))
                 .await
                 .map_err(unfinished)?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use atoll_cluster::metadata::RestoreState;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::objects::bucket::Bucket;
@@ -253,6 +254,10 @@ impl<'a> Restore<'a> {
             iam.write(RestoreState::start(job.id.0)).await?;
             self.wait_for_replication().await?;
             self.restore_handlers().await?;
+            inject_bug!(
+                OpenBeforeRestore,
+                iam.write(RestoreState::finish(job.id.0)).await?
+            );
         }
         self.restore_kms_keys(reconcilers).await?;
         for reconciler in reconcilers {

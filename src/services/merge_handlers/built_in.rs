@@ -3,6 +3,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 
+use atoll_core::inject_bug;
 use atoll_core::model::limits;
 use atoll_core::model::records::MergeFailure::InvalidInput;
 use atoll_core::model::records::{BuiltIn, MergeError};
@@ -43,6 +44,7 @@ fn merge_objects(objects: &[&[u8]], depth: usize, merged: &mut Vec<u8>) -> Resul
     }
     let mut fields: BTreeMap<String, Vec<&[u8]>> = BTreeMap::new();
     for object in objects {
+        inject_bug!(MergeDropsOlderFields, fields.clear());
         for (name, value) in parse::<Object<'_>>(object, "object")? {
             let candidates = fields.entry(name).or_default();
             let value = value.get().as_bytes();

@@ -12,6 +12,7 @@ mod report;
 pub mod samples;
 mod wasm;
 
+use atoll_core::inject_bug;
 use atoll_core::model::limits;
 use atoll_core::model::records::{BuiltIn, MergeError, MergeFailure};
 use bytes::Bytes;
@@ -31,6 +32,12 @@ impl Program {
     /// Merges `values`, which are ordered from oldest to newest.
     pub fn merge(&self, values: &[Bytes]) -> Result<Bytes, MergeError> {
         input_size(values)?;
+        inject_bug!(
+            MergeOnlyTwoSiblings,
+            if values.len() > 2 {
+                return self.merge(&values[1..]);
+            }
+        );
         match self {
             Self::BuiltIn(handler) => output(&built_in::merge(handler, values)?),
             Self::Module(module) => module.merge(values),

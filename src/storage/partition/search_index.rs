@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use atoll_core::format::keys::search::{self, Terms};
 use atoll_core::format::keys::{KeyRange, RowKey};
+use atoll_core::inject_bug;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::objects::{IndexState, SearchIndexes};
 use atoll_core::model::records::{Overlay, RecordId, RecordType, RowId};
@@ -53,6 +54,7 @@ impl SearchIndex<'_> {
         overlay: &Overlay,
         repaired: &BTreeSet<RowId>,
     ) -> Result<(), ReadError> {
+        inject_bug!(SkipIndexUpdate, return Ok(()));
         if indexes.is_empty() {
             return Ok(());
         }
@@ -133,6 +135,7 @@ impl SearchIndex<'_> {
             objects.insert(RowKey::decode(key)?.row.record);
             Ok(())
         })?;
+        inject_bug!(IndexBuildSkipsObject, objects.pop_last());
         for object in &objects {
             self.put(writes, object, &self.derive_terms(object, &Overlay::default())?)?;
         }

@@ -251,6 +251,7 @@ impl Protection {
         let requested = (header(headers, HEADER), header(headers, KMS_KEY_HEADER));
         let name = match (CustomerKey::parse(call, headers, HEADER)?, requested) {
             (Some(key), (None, None)) => {
+                inject_bug!(IgnoreCustomerKey, return Ok(Self::default()));
                 return Ok(Self::generate(&key.secret, Envelope::default(), Some(key.md5)));
             }
             (Some(_), _) => {
@@ -344,6 +345,7 @@ impl Protection {
         let supplied = CustomerKey::parse(call, &call.head.headers, prefix)?;
         let envelope = version.encryption.envelope();
         if supplied.is_some() && envelope.is_none_or(|envelope| envelope.kms_key.is_some()) {
+            inject_bug!(IgnoreCustomerKey, return Ok(Self::default()));
             let detail = "the object is not encrypted with a customer-provided key: remove the SSE-C headers";
             return Err(invalid_request(detail));
         }

@@ -124,6 +124,17 @@ fn describe_node(view: &RegionNodeView) -> RegionNode {
 async fn list(api: &ClusterApi) -> HttpResult {
     let mut listed = describe(&api.node_admin.nodes().await);
     listed.rebuilding |= !api.surveyor.is_rebuilt();
+    inject_bug!(
+        RemovalReportsEarly,
+        if listed
+            .nodes
+            .iter()
+            .any(|node| node.state == RegionNodeState::Leaving)
+        {
+            listed.nodes.retain(|node| node.state != RegionNodeState::Leaving);
+            listed.settled = listed.partitions;
+        }
+    );
     for node in &mut listed.nodes {
         node.zone = api.settings.zones.get(&node.node).cloned();
         inject_bug!(

@@ -91,6 +91,12 @@ impl Check {
                 return;
             }
         );
+        inject_bug!(
+            ApproveEveryStop,
+            if self.intent == Intent::Stop {
+                return;
+            }
+        );
         if let Some(hazard) = self.hazard(data) {
             *self.hazards.entry((hazard, data.subject)).or_default() += 1;
         }

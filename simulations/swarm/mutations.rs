@@ -71,7 +71,10 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::KeepObsoleteCopy
         | Mutation::RemoveMemberWithoutShipping
         | Mutation::IgnoreLateCancellation => only(2, 1, &[Feature::ChangePlacements]),
-        Mutation::EvictBeforeCatchUp => only(3, 1, &[Feature::EvictRegions]),
+        Mutation::EvictBeforeCatchUp | Mutation::EvictWithoutSuspension | Mutation::KeepRegionSuspended => {
+            only(3, 1, &[Feature::EvictRegions])
+        }
+        Mutation::EraseWithoutLeavingMember => only(3, 1, &[Feature::Erasures, Feature::Placements]),
         Mutation::LeaveWithoutChunks => only(2, 1, &[Feature::DecommissionRegions]),
         Mutation::KeepEvictedHomes => only(3, 1, &[Feature::EvictRegions, Feature::MoveHomes]),
         Mutation::EvictWithoutPlacementSurvey => only(3, 1, &[Feature::EvictRegions, Feature::Placements]),

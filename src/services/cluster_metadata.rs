@@ -1,5 +1,6 @@
 //! The cluster-wide metadata and the services that manage it (decision 0125).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_cluster::metadata::ClusterCatalogs;
@@ -9,6 +10,7 @@ use atoll_coordinator::cluster::RegionListManager;
 use atoll_coordinator::routing::PlacementRouter;
 use atoll_coordinator::{Coordinator, IamRecords};
 use atoll_core::config::{ClusterConfig, ConfigError};
+use atoll_core::model::cluster::placement::CopyId;
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::DirectoryFingerprint;
 
@@ -17,7 +19,7 @@ use crate::admin::{BandwidthAllocator, Upgrades};
 use crate::backup::Sites;
 use crate::construction::{erasure_records, region_log};
 use crate::merge_handlers::MergeHandlers;
-use crate::redaction::ErasureRecords;
+use crate::redaction::{DeletedCopies, ErasureRecords};
 
 /// The handle through which every engine of a node reads and changes cluster-wide metadata. The
 /// node creates one instance on the global engine, which replicates that metadata.
@@ -37,6 +39,7 @@ pub struct ClusterMetadata {
     pub sites: Arc<Sites>,
     /// The erasures that every placement must repeat.
     pub(crate) erasures: Arc<ErasureRecords>,
+    pub(crate) deleted_copies: Arc<DeletedCopies>,
 }
 
 impl ClusterMetadata {
@@ -102,7 +105,13 @@ impl ClusterMetadata {
             upgrades,
             sites: Arc::new(sites),
             erasures: erasure_records(node, coordinator, None),
+            deleted_copies: Arc::default(),
         })
+    }
+
+    /// Reports the obsolete copies of placements that are absent from this node's disk.
+    pub fn set_deleted_copies(&self, copies: BTreeSet<CopyId>) {
+        *self.deleted_copies.lock() = Some(copies);
     }
 
     /// Starts the workers that maintain keys, the feature level and the audit log head.

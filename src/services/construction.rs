@@ -326,6 +326,7 @@ fn erasure_service(
         records: erasure_records(node, coordinator, coordinator.raft.as_ref()),
         engine: node.scope.clone(),
         global_records: Arc::clone(&metadata.erasures),
+        deleted_copies: Arc::clone(&metadata.deleted_copies),
         clock: Arc::clone(&node.clock),
         entropy: Arc::clone(&node.entropy),
         groups: Arc::clone(&node.groups),

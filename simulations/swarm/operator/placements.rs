@@ -37,8 +37,8 @@ const REVERSED_PERCENT: u64 = 40;
 /// Approximate duration of a change, so that a reversal can arrive at any step.
 const REVERSAL_DELAY_MAX: Duration = Duration::from_secs(5);
 /// The placement that is re-created, and its only namespace.
-const TEMPORARY: &str = "temporary";
-const DRAFTS: &str = "drafts";
+pub const TEMPORARY: &str = "temporary";
+pub const DRAFTS: &str = "drafts";
 /// Approximate duration of a binding, so that a deletion can arrive at any step.
 const DELETION_DELAY_MAX: Duration = Duration::from_millis(800);
 
@@ -57,7 +57,7 @@ impl Change {
         }
     }
 
-    fn call(self, placement: &str, region: RegionId) -> Call {
+    pub fn call(self, placement: &str, region: RegionId) -> Call {
         let path = format!("{}/regions/{region}", placements::path(placement));
         match self {
             Self::Add => Call::put(path),
@@ -205,7 +205,7 @@ impl Activity for Recreations {
     }
 }
 
-fn binding(placement: &str) -> Call {
+pub fn binding(placement: &str) -> Call {
     Call::put(format!("/v1/data/{DRAFTS}")).json(&json!({"placement": placement}))
 }
 
@@ -253,7 +253,7 @@ async fn use_temporary(context: &Context) {
 }
 
 /// Follows the documented steps. Only the last step determines whether the others were effective.
-async fn delete_temporary(context: &Context) -> Result<(), String> {
+pub async fn delete_temporary(context: &Context) -> Result<(), String> {
     let region = context.random_region();
     let dropped = context
         .send(region, &Call::delete(format!("/v1/data/{DRAFTS}")))

@@ -2,7 +2,6 @@
 //! reports its removal.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,7 +14,7 @@ use serde_json::Value;
 use super::placements::Change;
 use super::{configuration, endpoint};
 use crate::swarm::workloads::placements;
-use crate::swarm::{Activity, Call, Context, Definition, Feature, Key, Level, Outcome};
+use crate::swarm::{Activity, Call, Context, Definition, Feature, Key, Level};
 use crate::world::site::Site;
 use crate::world::{Membership, World};
 
@@ -37,7 +36,7 @@ pub const DECOMMISSION_REGIONS: Definition = Definition {
 pub const EVICT_REGIONS: Definition = Definition {
     // Without `--force`, a majority must remain.
     fits: |shape| shape.regions > 2,
-    activity: Some(|_| Arc::new(Eviction::default())),
+    activity: Some(|_| Arc::new(Eviction)),
     ..Definition::DEFAULT
 };
 
@@ -50,8 +49,12 @@ const BACKLOG_PERCENT: u64 = 50;
 const BACKLOG_DURATION_MAX: Duration = Duration::from_secs(8);
 /// Percentage of evictions during which the disks of a remaining region stall.
 const LAGGING_PERCENT: u64 = 50;
-/// Time for the last packets of a failed region to arrive.
-const TRANSIT_TIME_MAX: Duration = Duration::from_millis(200);
+/// Percentage of evicted regions that are partitioned before their last writes.
+const ISOLATED_PERCENT: u64 = 60;
+/// Percentage of these regions that keep running. The others deliver only their delayed frames.
+const RUNNING_PERCENT: u64 = 40;
+/// Maximum time from the first attempt to evict a partitioned region until the partition ends.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Percentage of decommissions that are first canceled, and the maximum delay of the cancellation.
 const CANCELED_PERCENT: u64 = 25;
 const CANCEL_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -215,13 +218,33 @@ fn power_off(world: &mut World, region: RegionId) {
     }
 }
 
-/// Discards the frames that a network partition has delayed, which a machine without power cannot
-/// retransmit. An eviction cannot check an object whose row arrives between its survey and its fence.
-fn drop_delayed_frames(world: &World, region: RegionId) {
-    for site in world.sites_of(region) {
-        for peer in world.sites().into_iter().filter(|peer| peer.region != region) {
-            world.fabric().reset(site, peer);
+fn power_on(world: &mut World, region: RegionId) {
+    for site in world.machines_of(region) {
+        world.release(site);
+    }
+}
+
+/// Starts or ends a network partition between `region` and all other regions.
+pub async fn set_isolated(context: &Context, region: RegionId, is_isolated: bool) {
+    let apply = move |world: &mut World| {
+        for site in world.sites_of(region) {
+            for peer in world.sites().into_iter().filter(|peer| peer.region != region) {
+                world.fabric().set_blocked(site, peer, is_isolated);
+                world.fabric().set_blocked(peer, site, is_isolated);
+            }
         }
+    };
+    context.world(apply).await;
+}
+
+/// Returns the outcome of an eviction according to the latest region list of any node.
+fn resolution(world: &World, region: RegionId) -> Result<Resolution, String> {
+    let nodes = world.sites().into_iter().filter_map(|site| world.handles(site));
+    let lists = nodes.map(|handles| Arc::clone(handles.peers.list()));
+    match lists.max_by_key(|list| list.epoch()) {
+        Some(list) if list.is_fenced(&region) => Ok(Resolution::Evicted),
+        Some(list) if !list.is_suspended(&region) => Ok(Resolution::Rejected),
+        _ => Err(format!("{region} has returned, but is still suspended")),
     }
 }
 
@@ -298,40 +321,43 @@ async fn decommission(context: &Context, region: RegionId, call: &Call) -> Resul
 }
 
 /// The way in which the loss of a region ends.
+#[derive(PartialEq, Eq)]
 enum Resolution {
     Evicted,
     /// The eviction needs an override, so the region has to return.
     Rejected,
 }
 
-#[derive(Default)]
-struct Eviction {
-    may_have_started: AtomicBool,
-}
-
-impl Eviction {
-    async fn evict(&self, context: &Context, region: RegionId) -> Result<Resolution, String> {
-        let node = endpoint::pick(context, context.random_region()).await?;
-        let reply = context
-            .send(node, &Call::post(format!("{REGIONS}/{region}/evict")))
-            .await;
-        if reply.outcome() != Outcome::Rejected {
-            self.may_have_started.store(true, Ordering::Relaxed);
-        }
-        // An earlier attempt without a response has failed the same checks.
-        let would_lose_data =
-            reply.text().contains("no reachable node has") || last_copy(&reply.text()).is_some();
-        if self.may_have_started.load(Ordering::Relaxed) && !would_lose_data {
-            let progress = follow_departure(context, node, region).await;
-            progress.map_err(|progress| format!("{reply}, then {progress}"))?;
-            Ok(Resolution::Evicted)
-        } else if context.is_healed() && reply.status() == Some(409) {
-            Ok(Resolution::Rejected)
-        } else {
-            Err(reply.to_string())
-        }
+async fn evict(context: &Context, region: RegionId) -> Result<Resolution, String> {
+    let node = endpoint::pick(context, context.random_region()).await?;
+    let reply = context
+        .send(node, &Call::post(format!("{REGIONS}/{region}/evict")))
+        .await;
+    // An earlier attempt with an unknown outcome may have succeeded.
+    let state = context.world(move |world| resolution(world, region)).await;
+    if reply.is_success() || state == Ok(Resolution::Evicted) {
+        let progress = follow_departure(context, node, region).await;
+        progress.map_err(|progress| format!("{reply}, then {progress}"))?;
+        Ok(Resolution::Evicted)
+    } else if context.is_healed() && reply.status() == Some(409) {
+        Ok(Resolution::Rejected)
+    } else {
+        Err(reply.to_string())
     }
 }
+
+/// Waits until a region is back in service. An attempt with an unknown outcome can still evict it.
+async fn await_return(context: &Context, region: RegionId) -> Result<Resolution, String> {
+    match context
+        .eventually(|| context.world(move |world| resolution(world, region)))
+        .await?
+    {
+        Resolution::Evicted => context.eventually(|| evict(context, region)).await,
+        Resolution::Rejected => Ok(Resolution::Rejected),
+    }
+}
+
+struct Eviction;
 
 #[async_trait]
 impl Activity for Eviction {
@@ -352,19 +378,40 @@ impl Activity for Eviction {
                 })
                 .await;
         }
+        let is_isolated = context.rng().percent(ISOLATED_PERCENT);
+        let keeps_running = is_isolated && context.rng().percent(RUNNING_PERCENT);
+        if is_isolated {
+            set_isolated(context, region, true).await;
+        }
         let failure = async {
             // The last writes may or may not replicate.
             context.sleep(context.rng().up_to(Duration::from_secs(1))).await;
-            context.world(move |world| power_off(world, region)).await;
-            let failed_at = context.now();
-            context.sleep(TRANSIT_TIME_MAX).await;
-            context
-                .world(move |world| drop_delayed_frames(world, region))
-                .await;
-            failed_at
+            if !keeps_running {
+                context.world(move |world| power_off(world, region)).await;
+            }
+            context.now()
         };
-        let failed_at = Box::pin(with_backlog(context, region, failure)).await;
-        match context.eventually(|| self.evict(context, region)).await? {
+        let mut failed_at = Box::pin(with_backlog(context, region, failure)).await;
+        let reconnect = async {
+            if is_isolated {
+                context.sleep(context.rng().up_to(RECONNECT_DELAY_MAX)).await;
+                set_isolated(context, region, false).await;
+            }
+        };
+        let eviction = Box::pin(context.eventually(|| evict(context, region)));
+        let (outcome, ()) = join(eviction, reconnect).await;
+        let mut outcome = outcome?;
+        let has_served = keeps_running || outcome == Resolution::Rejected;
+        if outcome == Resolution::Rejected {
+            if !keeps_running {
+                context.world(move |world| power_on(world, region)).await;
+            }
+            outcome = Box::pin(await_return(context, region)).await?;
+        }
+        if has_served {
+            failed_at = context.now();
+        }
+        match outcome {
             Resolution::Evicted => {
                 // An eviction abandons the writes that only the lost region has.
                 let ledger = context.ledger();
@@ -376,13 +423,6 @@ impl Activity for Eviction {
                 context.reached("region evicted");
             }
             Resolution::Rejected => {
-                context
-                    .world(move |world| {
-                        for site in world.machines_of(region) {
-                            world.release(site);
-                        }
-                    })
-                    .await;
                 context.add_region(region);
                 context.reached("eviction rejected");
             }

@@ -372,6 +372,19 @@ impl PeerRegions {
         RegionListScope::Placement(Arc::clone(&self.roles))
     }
 
+    /// Returns the epoch of the cluster-wide region list.
+    pub fn cluster_epoch(&self) -> Epoch {
+        self.roles.current().list.epoch()
+    }
+
+    /// Returns whether the data that a remote region delivers must be rejected ahead of its eviction.
+    /// In a placement, the suspension continues while the engine's list has yet to fence the region.
+    pub fn is_suspended(&self, region: &RegionId) -> bool {
+        let cluster = self.roles.current();
+        let is_evicted = !self.is_cluster_wide() && cluster.list.is_fenced(region);
+        *region != cluster.local && (is_evicted || cluster.list.is_suspended(region))
+    }
+
     /// Returns whether this engine's list covers the whole cluster.
     fn is_cluster_wide(&self) -> bool {
         Arc::ptr_eq(&self.epochs, &self.roles)

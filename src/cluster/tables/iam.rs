@@ -1,8 +1,11 @@
 //! Declares the `_iam` records whose value types are in the core crate.
 
+use std::collections::BTreeSet;
+
 use atoll_core::format::access_key;
 use atoll_core::format::consumer::{self, ConsumerId, ConsumerRecord, FeedUser, SinkProgress};
 use atoll_core::format::redaction::{self, StoredPart};
+use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::{Namespace, NodeId, RegionId, SinkName};
 use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::security::{AccessKeyId, RevocationScope};
@@ -49,6 +52,14 @@ pub const PENDING_ERASURES: SystemTable<ErasureId, StoredPart> =
 /// The receipts of completed erasures.
 pub const ERASURE_RECEIPTS: SystemTable<ErasureId, StoredPart> =
     SystemTable::new(redaction::RECEIPT_PREFIX, ErasureId::to_string);
+
+/// The obsolete copies of placements that a node has deleted. A key without a node covers all nodes
+/// of the region. Requires feature level 3.
+pub const DELETED_COPIES: SystemTable<(RegionId, Option<NodeId>), BTreeSet<CopyId>> =
+    SystemTable::new("deleted-copies:", |(region, node)| match node {
+        Some(node) => format!("{region}/{node}"),
+        None => region.to_string(),
+    });
 
 /// Returns the record that stores one part of an erasure.
 pub fn erasure_part_record(id: ErasureId, part: &ErasurePart) -> SystemRecord<StoredPart> {

@@ -54,6 +54,14 @@ impl Writer {
         let mut transaction = transaction.clone();
         transaction.postpone(execution.started_at.elapsed());
         if transaction.is_for_objects() {
+            // The forwarding region may have the only copy of the object's data.
+            if let Some(region) = execution.request.origin.region
+                && (self.peers.is_suspended(&region) || self.peers.list().is_fenced(&region))
+            {
+                return Err(RequestError::unavailable(format!(
+                    "the eviction of region {region} was requested, so nothing was changed: use another region"
+                )));
+            }
             let lock_clock = LockClock {
                 clock: &self.clock,
                 peers: &self.peers,

@@ -200,6 +200,12 @@ pub enum Mutation {
     EvictBeforeCatchUp,
     /// An eviction ignores the objects of placements that the receiving region does not store.
     EvictWithoutPlacementSurvey,
+    /// A region can deliver changes between the survey for abandoned objects and its eviction.
+    EvictWithoutSuspension,
+    /// A region remains suspended after it has reconnected.
+    KeepRegionSuspended,
+    /// An erasure completes while a leaving or former member of a placement has the values.
+    EraseWithoutLeavingMember,
     /// A region is removed from a placement without shipping its last writes.
     RemoveMemberWithoutShipping,
     /// A region leaves a placement although its removal was reported as canceled.

@@ -1,6 +1,6 @@
 //! Starts and stops engines as the placement definitions change, and deletes obsolete copies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use atoll_api::{EngineRouter, RenderMetrics};
 use atoll_cluster::rpc::PlacementNetworks;
 use atoll_cluster::state::{Counterparts, NodeIdentity, PeerRegions};
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
+use atoll_core::model::cluster::placement::{CopyId, PlacementName, PlacementRecord};
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_runtime::env::{BackReference, ColdError};
 use atoll_runtime::supervision::{Activity, Failure, Spec, Supervisor};
@@ -207,6 +207,17 @@ impl Hosted {
         }
     }
 
+    /// Returns this region's obsolete copies that no engine can create or open any more.
+    fn stopped_copies(&self) -> BTreeSet<CopyId> {
+        let local = self.parts.identity().region;
+        let slots = self.slots.lock();
+        let obsolete = self.parts.global_peers().list().obsolete_copies().iter();
+        obsolete
+            .filter(|(region, copy)| *region == local && slots.values().all(|(slot, _)| slot.copy != *copy))
+            .map(|(_, copy)| *copy)
+            .collect()
+    }
+
     /// Returns `false` if a copy may remain because of the cold store or a full disk. Failing instead
     /// would stop the engines from following their definitions until the task restarts.
     async fn delete_obsolete(&self) -> Result<bool, Failure> {
@@ -214,8 +225,11 @@ impl Hosted {
         let mut has_failed = false;
         let storage = &self.parts.storage;
         let identity = self.parts.identity();
+        let stopped = self.stopped_copies();
+        let mut remaining = BTreeSet::new();
         let copies = storage.list().await;
         for copy in copies.map_err(|error| format!("failed to list the directory `placements`: {error}"))? {
+            remaining.insert(copy);
             // After a crash, an earlier list must not start the engine on a partially deleted copy.
             let table = &self.parts.global.coordinator.region_table;
             let Ok(list) = table.durable_list().await else {
@@ -250,12 +264,14 @@ impl Hosted {
                 deleted.map_err(|error| {
                     format!("failed to delete the directory `placements/{copy}`: {error}")
                 })?;
+                remaining.remove(&copy);
                 tracing::info!(node = %identity.node, placement = %copy.name, "deleted this node's copy of the placement");
             } else if !is_in_use && list.epoch() >= copy.joined && !list.placements().iter().any(is_defined) {
                 tracing::warn!(node = %identity.node, "the directory `placements/{copy}` is not in the region list: \
                      delete it if its data is no longer needed");
             }
         }
+        self.parts.metadata.set_deleted_copies(&stopped - &remaining);
         let is_complete = deferred.is_none() && !has_failed;
         self.parts
             .global

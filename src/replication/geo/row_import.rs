@@ -104,6 +104,7 @@ impl RowImporter {
         // The rows may have been received before their source was evicted.
         let list = self.peers.list();
         if list.is_fenced(&source.region)
+            || self.peers.is_suspended(&source.region)
             || rows
                 .vector()
                 .iter()

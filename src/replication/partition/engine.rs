@@ -66,8 +66,8 @@ pub(super) struct PartitionEngine {
     pub(super) replication: Replication,
     pub(super) blocked: Option<BlockReason>,
     pub(super) inbox: Inbox,
-    /// Epoch of the region list against which the inbox was last checked.
-    pub(super) fenced_epoch: Option<Epoch>,
+    /// Epochs of the engine's and the cluster's region lists against which the inbox was last checked.
+    pub(super) fenced_epochs: Option<(Epoch, Epoch)>,
     /// For each peer region, the sink that sends acknowledgments and resend requests back over its
     /// replication lane.
     pub(super) lanes: BTreeMap<RegionId, Arc<dyn Receipts>>,

@@ -45,7 +45,7 @@ impl PartitionEngine {
             replication,
             blocked: None,
             inbox: Inbox::for_peers(services.peers.len()),
-            fenced_epoch: None,
+            fenced_epochs: None,
             lanes: BTreeMap::new(),
             reported_lost: BTreeMap::new(),
             pending: VecDeque::new(),

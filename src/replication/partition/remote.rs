@@ -21,6 +21,8 @@ use crate::partition::message::CommitOrigin;
 
 /// Number of regions that must report lost local changes. A single report could be forged.
 const LOSS_REPORTS_MIN: usize = 2;
+/// The reason for rejecting the commits of a suspended region.
+const SUSPENDED: &str = "the sender's region is suspended because its eviction was requested";
 
 impl PartitionEngine {
     /// Returns whether the partition needs no resync and this node is its serving leader.
@@ -98,6 +100,10 @@ impl PartitionEngine {
             let reason = format!("{last} arrived after its region or its sender was evicted");
             return Err((RewindReason::Poison, reason));
         }
+        if self.services.peers.is_suspended(&source) {
+            // This reason makes the sender retry after a delay.
+            return Err((RewindReason::Storage, SUSPENDED.to_owned()));
+        }
         let poison = |rejection: CommitRejection| (RewindReason::Poison, rejection.to_string());
         if let Err(drift) = check_time(now, offered.commit.latest_wall_time()) {
             self.services
@@ -137,16 +143,24 @@ impl PartitionEngine {
         true
     }
 
-    /// Drops the commits that an evicted region delivered but that have not been applied. Must run
+    /// Drops the unapplied commits that an evicted or suspended region delivered. Must run
     /// before each entry is built, because the remaining regions rely on the version vector that
     /// this partition reports after the eviction.
     pub(super) fn discard_fenced_commits(&mut self) {
-        let list = self.services.peers.list();
-        if self.fenced_epoch == Some(list.epoch()) {
+        let peers = &self.services.peers;
+        let list = peers.list();
+        let epochs = Some((list.epoch(), peers.cluster_epoch()));
+        if self.fenced_epochs == epochs {
             return;
         }
-        self.fenced_epoch = Some(list.epoch());
-        self.inbox.discard(|source| is_fenced(list, source));
+        self.fenced_epochs = epochs;
+        let suspended: BTreeSet<RegionId> = list
+            .linked()
+            .filter(|region| peers.is_suspended(region))
+            .collect();
+        self.inbox
+            .discard(|source| is_fenced(list, source) || suspended.contains(&source));
+        self.rewind(&suspended, RewindReason::Storage, SUSPENDED);
         self.publish_missing(None);
         self.publish_buffered_count();
     }

@@ -36,6 +36,8 @@ use crate::admin::departures::Obstacles;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a progress query, which an operator is waiting for.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a query to a suspended region, which is usually unreachable.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that the latest writes get to reach the other regions during a check.
 const SHIPPING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for gap repair to fetch the changes of a lost region from the other regions.
@@ -67,6 +69,22 @@ fn covers(vectors: &RegionVectors, required: &RegionVectors) -> bool {
                 .get(partition)
                 .is_some_and(|vector| vector.covers_all(required))
     })
+}
+
+/// Checks that every region in `reports` has applied `changes`, which originated in `origin`.
+pub(super) fn check_applied(
+    reports: &[(RegionId, RegionVectors)],
+    origin: RegionId,
+    changes: &FinalChanges,
+) -> Result<(), RequestError> {
+    for (region, vectors) in reports {
+        let missing = changes.count_beyond(&FinalChanges::of(origin, [vectors]));
+        if missing > 0 {
+            let reason = format!("{region} has yet to apply {missing} changes from {origin}");
+            return Err(RequestError::unavailable(reason));
+        }
+    }
+    Ok(())
 }
 
 /// Sends and serves [`DepartureRequest`]s.
@@ -141,6 +159,22 @@ impl DepartureSurvey {
             return Err(RequestError::unavailable("a node has just rejoined the region"));
         }
         Ok(vectors.into_iter().collect())
+    }
+
+    /// Returns whether any node of another region confirms that it has adopted `epoch`.
+    pub(crate) async fn has_adopted(&self, region: RegionId, epoch: Epoch) -> bool {
+        let queries = broadcast(self.peers.connections(&region), |connection| async move {
+            let rpc = calls::CheckEpoch(epoch).encode();
+            matches!(
+                query::call(connection.as_ref(), rpc, PROBE_TIMEOUT).await,
+                Ok(Ok(()))
+            )
+        });
+        queries
+            .responses()
+            .await
+            .into_iter()
+            .any(|has_adopted| has_adopted)
     }
 
     fn check_epoch(&self, epoch: Epoch) -> Result<(), RequestError> {
@@ -284,13 +318,12 @@ impl DepartureSurvey {
         intact
     }
 
-    /// Waits until this region has every change from `lost` that a connected voter has. An eviction
+    /// Waits until this region has every change from `lost` that any other region has. An eviction
     /// keeps these changes, so a survey of the objects that it would abandon must include them.
     pub(crate) async fn catch_up_on(&self, lost: RegionId) -> Result<(), RequestError> {
         inject_bug!(EvictBeforeCatchUp, return Ok(()));
         let list = self.peers.list();
-        let mut others: Vec<RegionId> = list.voters().collect();
-        others.retain(|region| *region != lost && !self.peers.connections(region).is_empty());
+        let others: Vec<RegionId> = list.linked().filter(|region| *region != lost).collect();
         if !list.is_linked(&lost) {
             return Ok(());
         }

@@ -29,7 +29,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::admin::departure_survey::DepartureSurvey;
+use crate::admin::departure_survey::{DepartureSurvey, check_applied};
 use crate::admin::durability::DurabilitySurveyor;
 use crate::jobs::{LeaderWorker, OnLeader};
 
@@ -206,6 +206,48 @@ impl Departures {
         }
     }
 
+    /// Evicts `region` unless that would abandon objects (decision 0136). `commit_timeout` applies to
+    /// each change of the region list, but not to the survey.
+    pub async fn evict_after_survey(
+        &self,
+        region: RegionId,
+        successor: Option<RegionId>,
+        commit_timeout: Duration,
+    ) -> Result<(), RequestError> {
+        let deadline = Instant::now() + commit_timeout;
+        inject_bug!(
+            EvictWithoutSuspension,
+            return self.evict(region, successor, false, deadline).await
+        );
+        self.check_eviction(region, successor, false).await?;
+        // A learner has accepted no writes.
+        if !self.peers.list().is_voter(&region) {
+            return self.evict(region, successor, false, deadline).await;
+        }
+        let suspend = |list: &RegionList| list.suspend(region);
+        let suspended = self.membership.change(deadline, suspend).await;
+        let list = self.peers.list();
+        if !list.is_suspended(&region) {
+            suspended?;
+            return Err(RequestError::unavailable(format!(
+                "the state of {region} changed during the request: see `atoll region list`, and try again"
+            )));
+        }
+        Box::pin(self.surveyor.guard_abandonment(Some(region), "--abandon-objects")).await?;
+        list.require_other_copies(region)?;
+        let next = list.evict(region, self.successor(list, region, successor))?;
+        self.commit(list, next, commit_timeout).await
+    }
+
+    /// Ends the suspension of a region that responds again. An eviction that is still surveying fails.
+    async fn resume(&self, list: &RegionList, region: RegionId) -> Result<(), RequestError> {
+        inject_bug!(KeepRegionSuspended, return Ok(()));
+        if !self.departure_survey.has_adopted(region, list.epoch()).await {
+            return Ok(());
+        }
+        self.commit(list, list.resume(region)?, COMMIT_TIMEOUT).await
+    }
+
     /// Lets a removed region join again as a learner. Only nodes without data can take part.
     pub async fn readmit(
         &self,
@@ -292,7 +334,7 @@ impl Departures {
 
     /// Commits a step that was prepared under `list`. A later list invalidates the preparation,
     /// because the set of remaining regions may have changed.
-    async fn commit(&self, list: &RegionList, next: RegionList) -> Result<(), RequestError> {
+    async fn commit(&self, list: &RegionList, next: RegionList, limit: Duration) -> Result<(), RequestError> {
         let transition = |current: &RegionList| {
             if current.epoch() == list.epoch() {
                 Ok(next.clone())
@@ -300,7 +342,7 @@ impl Departures {
                 Err(RegionListError::Superseded)
             }
         };
-        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        let deadline = Instant::now() + limit;
         self.membership.change(deadline, transition).await.map(drop)
     }
 
@@ -320,7 +362,8 @@ impl Departures {
         // A learner may need hours for its resync, and catches up before it is promoted.
         reports.retain(|(member, _)| list.is_voter(member));
         check_applied(&reports, region, &changes)?;
-        self.commit(list, list.remove(region, &changes)?).await
+        self.commit(list, list.remove(region, &changes)?, COMMIT_TIMEOUT)
+            .await
     }
 
     /// Moves this region's homes to `successor`.
@@ -379,22 +422,6 @@ impl Departures {
     }
 }
 
-/// Checks that every region in `reports` has applied `changes`, which originated in `origin`.
-fn check_applied(
-    reports: &[(RegionId, RegionVectors)],
-    origin: RegionId,
-    changes: &FinalChanges,
-) -> Result<(), RequestError> {
-    for (region, vectors) in reports {
-        let missing = changes.count_beyond(&FinalChanges::of(origin, [vectors]));
-        if missing > 0 {
-            let reason = format!("{region} has yet to apply {missing} changes from {origin}");
-            return Err(RequestError::unavailable(reason));
-        }
-    }
-    Ok(())
-}
-
 /// Position of the check that other regions have this region's chunks.
 #[derive(Default)]
 struct ChunkScan {
@@ -434,6 +461,11 @@ impl LeaderWorker for DepartureWorker {
         let local = departures.identity.region;
         let mut results = Vec::new();
         if list.is_voter(&local) {
+            for entry in list.entries() {
+                if list.is_suspended(&entry.id) {
+                    results.push((entry.id, Box::pin(departures.resume(list, entry.id)).await));
+                }
+            }
             for entry in list.changing() {
                 let result = match entry.state {
                     MemberState::Leaving if entry.id == local => Box::pin(self.leave(list, activity)).await,
@@ -495,7 +527,7 @@ impl DepartureWorker {
             check_applied(&reports, local, changes)?;
             let lost = departures.local_replica.lost_incarnation();
             return departures
-                .commit(list, list.finish_decommission(local, lost)?)
+                .commit(list, list.finish_decommission(local, lost)?, COMMIT_TIMEOUT)
                 .await;
         }
         departures.hand_over(list.successor(local), activity).await?;
@@ -511,7 +543,7 @@ impl DepartureWorker {
                  delete the objects that `atoll status` names"
             )));
         }
-        departures.commit(list, list.seal(local)?).await
+        departures.commit(list, list.seal(local)?, COMMIT_TIMEOUT).await
     }
 
     /// Checks that every other voter has the chunks that are in use in this region.

@@ -8,7 +8,8 @@ use atoll_cluster::metadata::EngineScope;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
 use atoll_coordinator::request::{Replicas, Writer};
-use atoll_core::model::cluster::MemberState;
+use atoll_core::inject_bug;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::cluster::placement::PlacementRecord;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
@@ -26,6 +27,7 @@ use atoll_storage::{Database, NodeChunks};
 use tokio::sync::Notify;
 
 use crate::jobs::LeaderWorker;
+use crate::redaction::copies::{self, DeletedCopies};
 use crate::redaction::records::{ErasureRecords, Pending};
 
 /// Maximum number of obsolete records deleted per run, which keeps the transaction small.
@@ -71,6 +73,7 @@ pub struct ErasureService {
     pub engine: EngineScope,
     /// The global engine's records, whose erasures a placement repeats.
     pub(crate) global_records: Arc<ErasureRecords>,
+    pub(crate) deleted_copies: Arc<DeletedCopies>,
     pub clock: Arc<ClusterClock>,
     pub entropy: Arc<dyn Entropy>,
     pub groups: Arc<GroupTable>,
@@ -228,18 +231,43 @@ impl ErasureService {
             .collect()
     }
 
-    /// Returns the regions that this placement's engine has removed, but whose copies the definition
-    /// has not yet released for deletion.
-    fn undeleted_copies(&self) -> Vec<RegionId> {
-        let cluster = self.engine.global_peers.list();
+    /// Returns the regions that may have erased values in a copy of a placement that the erasure does
+    /// not purge, each with an explanation.
+    fn undeleted_copies(&self, erasure: &PendingErasure) -> Vec<(RegionId, String)> {
+        inject_bug!(EraseWithoutLeavingMember, return Vec::new());
+        let cluster = self.engine.cluster_list();
+        let purged = self.records.regions();
+        let mut undeleted = Vec::new();
         let placement = self.engine.placement.and_then(|id| cluster.definition(id));
-        let members = placement.into_iter().flat_map(|placement| &placement.members);
-        members
-            .map(|member| member.region)
-            .filter(|region| {
-                self.peers.list().state(region) == Some(MemberState::Removed) && cluster.is_linked(region)
-            })
-            .collect()
+        for member in placement.into_iter().flat_map(|placement| &placement.members) {
+            let region = member.region;
+            if !purged.contains(&region) {
+                let reason = format!(
+                    "region {region} is joining or leaving the placement: see `atoll placement list`"
+                );
+                undeleted.push((region, reason));
+            }
+        }
+        let advice = if self.engine.active_level() >= FeatureLevel::V3 {
+            "start all its nodes, and see `atoll status` in that region"
+        } else {
+            "run `atoll upgrade finalize`"
+        };
+        let covers_all = erasure.job.scope.keys == ErasureKeys::All;
+        for &(region, copy) in cluster.obsolete_copies() {
+            let name = copy.name;
+            if self.engine.name().map_or(covers_all, |own| own == name)
+                && !copies::read(&self.global_records, region, None)
+                    .is_ok_and(|deleted| deleted.contains(&copy))
+            {
+                let reason = format!(
+                    "region {region} has not confirmed the deletion of its former copy of placement {name}: {advice}"
+                );
+                undeleted.push((region, reason));
+            }
+        }
+        undeleted.retain(|(region, _)| cluster.is_linked(region));
+        undeleted
     }
 
     /// Starts the global erasures that this placement must repeat, and reports their receipts.
@@ -274,14 +302,21 @@ impl ErasureService {
 
     fn view(&self, erasure: &PendingErasure) -> ErasureView {
         let mut regions = erasure.status(&self.records.regions());
-        regions.extend(self.undeleted_copies().into_iter().map(|region| RegionStatus {
-            region,
-            state: RegionErasureState::Purging,
-            completed_at: None,
-            waiting_for: vec![format!(
-                "region {region} is leaving the placement: see `atoll placement list`"
-            )],
-        }));
+        for (region, reason) in self.undeleted_copies(erasure) {
+            let purging = RegionStatus {
+                region,
+                state: RegionErasureState::Purging,
+                completed_at: None,
+                waiting_for: vec![reason],
+            };
+            match regions.iter_mut().find(|status| status.region == region) {
+                Some(status) if status.state == RegionErasureState::Complete => *status = purging,
+                Some(_) => {}
+                // The region proxies its writes to a member, whose cutoff may still cover them.
+                None if erasure.unconfirmed().next().is_some() => {}
+                None => regions.push(purging),
+            }
+        }
         for placement in self.awaited_placements(erasure) {
             let name = placement.id.name;
             let id = erasure.id;
@@ -328,7 +363,8 @@ impl ErasureService {
                 .placements
                 .keys()
                 .all(|placement| placement.created <= epoch)
-            && self.undeleted_copies().is_empty()
+            && !self.peers.list().is_ahead_of(self.engine.cluster_list())
+            && self.undeleted_copies(erasure).is_empty()
             && self.awaited_placements(erasure).is_empty();
         if let Some(receipt) = erasure.receipt(&members).filter(|_| may_complete) {
             self.records.finish(erasure.id, receipt).await?;
@@ -452,6 +488,14 @@ impl LeaderWorker for JobWorker {
         self.pending = self.erasures.records.pending().map_err(external)?;
         self.pending.obsolete.truncate(OBSOLETE_RECORDS_MAX);
         self.erasures.publish(&self.pending.erasures);
+        let erasures = &self.erasures;
+        if erasures.engine.placement.is_none() {
+            let report = copies::report(&erasures.records, &erasures.groups, &erasures.deleted_copies);
+            // The next run repeats the report, and a waiting erasure shows that it is missing.
+            if let Err(error) = Box::pin(report).await {
+                tracing::debug!(%error, "failed to report the deleted copies of placements");
+            }
+        }
         Ok(())
     }
 

@@ -7,11 +7,13 @@
 //! - `jobs` records the region's cutoff and its completion.
 //! - `deleter` deletes the values in the partitions that this node leads.
 //! - `purger` removes the deleted values from this node's logs, chunks and files.
+//! - `copies` records that the former members of a placement have deleted their copies.
 //! - `repeater` repeats the erasures that a restored disk snapshot has undone.
 //!
 //! Every step is idempotent and records its result only afterward, so a restart repeats at most
 //! one step.
 
+mod copies;
 mod deleter;
 mod jobs;
 mod purger;
@@ -25,6 +27,7 @@ use tokio::sync::Notify;
 
 use crate::jobs::OnLeader;
 
+pub(crate) use copies::DeletedCopies;
 pub(crate) use deleter::Deleter;
 pub use jobs::{ErasureService, ErasureView};
 pub(crate) use purger::ErasurePurger;

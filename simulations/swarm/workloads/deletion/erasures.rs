@@ -376,6 +376,13 @@ impl Activity for Erasures {
         Ok(())
     }
 
+    async fn drill(&self, context: &Context) -> Result<(), String> {
+        if context.plan().has(Feature::Placements) {
+            Box::pin(super::former_members::drill(context)).await?;
+        }
+        Ok(())
+    }
+
     async fn finish(&self, context: &Context) -> Result<(), String> {
         let result = self.check_finished(context).await;
         if result.is_err_and(|error| error.contains("object data in quarantine")) {

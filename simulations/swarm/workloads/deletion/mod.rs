@@ -3,6 +3,7 @@
 pub mod drops;
 pub mod erasures;
 pub mod expiration;
+mod former_members;
 pub mod multipart;
 pub mod versions;
 
@@ -64,25 +65,10 @@ fn set_versioning(bucket: &str, status: &str) -> Call {
 async fn member_disks(context: &Context) -> Vec<Arc<SimDisk>> {
     let regions = context.regions();
     let collect = move |world: &mut World| {
-        let nodes: Vec<_> = world
-            .sites()
-            .into_iter()
-            .filter_map(|site| world.handles(site))
-            .collect();
         let mut disks = Vec::new();
         for site in world.sites() {
             if regions.contains(&site.region) && world.membership(site) == Membership::Member {
-                let disk = &world.machine(site).disk;
-                let mut copies = disk.copies();
-                // A former member is outside an erasure, like a removed node. The `placements`
-                // feature checks that its copy is deleted.
-                copies.retain(|copy, _| {
-                    !nodes
-                        .iter()
-                        .any(|node| node.peers.list().is_obsolete(&site.region, *copy))
-                });
-                disks.push(Arc::clone(disk));
-                disks.extend(copies.into_values());
+                disks.extend(world.machine(site).disk.with_copies());
             }
         }
         disks

@@ -5,6 +5,7 @@ use atoll_client::admin::unshipped::UnshippedPage;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use axum::http::StatusCode;
+use tokio::time::Instant;
 
 use super::{regions, unshipped};
 use crate::endpoints::Parameter::Text;
@@ -179,9 +180,11 @@ async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let region = path::region(http.params[0])?;
     let successor = successor(http)?;
     let is_forced = http.query.flag("force")?;
+    let is_guarded = !is_forced && !http.query.flag("abandon_objects")?;
     if is_forced {
         Box::pin(api.placements.check_eviction(region)).await?;
-    } else if !http.query.flag("abandon_objects")? {
+    } else if is_guarded {
+        // Most rejections are found here, before the region is suspended.
         api.departures
             .check_eviction(region, successor, is_forced)
             .await?;
@@ -191,9 +194,14 @@ async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     }
     let deadline = regions::deadline(api, http)?;
     if !http.query.flag("dry_run")? {
-        api.departures
-            .evict(region, successor, is_forced, deadline)
-            .await?;
+        if is_guarded {
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            Box::pin(api.departures.evict_after_survey(region, successor, timeout)).await?;
+        } else {
+            api.departures
+                .evict(region, successor, is_forced, deadline)
+                .await?;
+        }
         return Ok(responses::json_with_status(
             StatusCode::ACCEPTED,
             &detail(api, region).await?,

@@ -2,7 +2,7 @@
 
 use atoll_client::admin::unshipped::UnshippedPage;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::tables::iam::AUDIT_HEADS;
+use atoll_cluster::tables::iam::{AUDIT_HEADS, DELETED_COPIES};
 use atoll_coordinator::consistency::proxied::record::DEPENDENCIES;
 use atoll_core::format::agreement;
 use atoll_core::model::RequestError;
@@ -104,7 +104,7 @@ fn writes(commit: &Commit, namespaces: &NamespaceCatalog) -> impl Iterator<Item 
 
 fn write(Change { record, delta }: &Change, version: Version) -> Option<Map<String, Value>> {
     let (change, fields) = if record.namespace == Namespace::iam() {
-        if AUDIT_HEADS.contains(record) || DEPENDENCIES.contains(record) {
+        if AUDIT_HEADS.contains(record) || DELETED_COPIES.contains(record) || DEPENDENCIES.contains(record) {
             return None;
         }
         // The operator needs to know that an access key changed, but not its stored form.

@@ -480,12 +480,19 @@ impl<'a> Census<'a> {
     async fn probe(&mut self, node: NodeId, source: Option<ChunkSource>, ids: &[ChunkId]) -> Vec<bool> {
         if let Some(source) = source
             && !self.unresponsive.contains(&node)
+            && !self.is_suspended(&source)
             && let Ok(found) = Box::pin(self.replicator.probe_chunks(&source, ids)).await
         {
             return found;
         }
         self.unresponsive.insert(node);
         Vec::new()
+    }
+
+    /// Returns whether the copies on `source` may be about to be lost in an eviction.
+    fn is_suspended(&self, source: &ChunkSource) -> bool {
+        let peers = &self.inventory.peers;
+        matches!(source, ChunkSource::Link(connection) if peers.is_suspended(&connection.peer().region))
     }
 
     /// Returns some of the object versions that need `chunks`.

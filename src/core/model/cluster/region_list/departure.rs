@@ -17,6 +17,10 @@ use crate::model::namespaces::NamespaceConfiguration;
 /// The version vectors of one region, by partition. Empty version vectors may be omitted.
 pub type RegionVectors = BTreeMap<PartitionId, VersionVector>;
 
+/// The [`Departure::lost_incarnation`] that marks a voter as suspended (decision 0136). A cluster that
+/// has lost a region cannot finalize an upgrade, so version 1.0.0 must be able to decode the marker.
+const SUSPENDED: Option<Incarnation> = Some(Incarnation(u32::MAX - 1));
+
 /// A region's most recent decommission or eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
@@ -127,6 +131,42 @@ impl RegionList {
                 departure.is_sealed = true;
             }
         })
+    }
+
+    /// Makes the other regions reject the changes that a voter delivers, until it is resumed or evicted.
+    pub fn suspend(&self, region: RegionId) -> Result<Self, RegionListError> {
+        self.require(region, &[MemberState::Active, MemberState::Leaving], "evicted")?;
+        if self.is_suspended(&region) {
+            return Err(RegionListError::Superseded);
+        }
+        self.with_lost_incarnation(region, SUSPENDED)
+    }
+
+    /// Reverses [`Self::suspend`].
+    pub fn resume(&self, region: RegionId) -> Result<Self, RegionListError> {
+        if !self.is_suspended(&region) {
+            return Err(RegionListError::Superseded);
+        }
+        self.with_lost_incarnation(region, Some(Incarnation(u32::MAX)))
+    }
+
+    /// Returns whether `region` is [suspended](Self::suspend).
+    #[must_use]
+    pub fn is_suspended(&self, region: &RegionId) -> bool {
+        self.lost_incarnation(region) == SUSPENDED && self.is_voter(region)
+    }
+
+    fn with_lost_incarnation(
+        &self,
+        region: RegionId,
+        lost_incarnation: Option<Incarnation>,
+    ) -> Result<Self, RegionListError> {
+        let departure = Departure {
+            successor: self.successor(region),
+            is_sealed: self.is_sealed(&region),
+            lost_incarnation,
+        };
+        self.amend(region, |entry| entry.departure = Some(departure))
     }
 
     /// Fences a region. This is also the last step of a decommission, and aborts an unfinished

@@ -171,3 +171,19 @@ fn node_that_missed_its_removal_stays_removed() {
     assert!(own.is_fenced(&eu) && current.has_readmitted(&eu, &own));
     assert_eq!(own.epoch(), removed().epoch());
 }
+
+#[test]
+fn suspension_is_reversible_and_preserves_a_decommission() {
+    let eu = id("eu");
+    let leaving = initial().decommission(eu, id("us")).unwrap();
+    for list in [initial(), leaving.seal(eu).unwrap(), leaving] {
+        let suspended = list.suspend(eu).unwrap();
+        assert!(suspended.is_suspended(&eu) && !list.is_suspended(&eu));
+        assert!(suspended.evict(eu, id("us")).unwrap().resume(eu).is_err());
+        let resumed = suspended.resume(eu).unwrap();
+        assert!(!resumed.is_suspended(&eu));
+        assert_eq!(resumed.state(&eu), list.state(&eu));
+        assert_eq!(resumed.successor(eu), list.successor(eu));
+        assert_eq!(resumed.is_sealed(&eu), list.is_sealed(&eu));
+    }
+}

@@ -50,6 +50,18 @@ impl RegionList {
         self.obsolete.contains(&(*region, copy))
     }
 
+    /// Returns the most recent copies that regions must delete, or have deleted.
+    #[must_use]
+    pub fn obsolete_copies(&self) -> &[(RegionId, CopyId)] {
+        &self.obsolete
+    }
+
+    /// Returns whether an engine's list follows a definition that is newer than `cluster`.
+    #[must_use]
+    pub fn is_ahead_of(&self, cluster: &Self) -> bool {
+        self.followed > cluster.epoch
+    }
+
     /// Marks the copies in `previous` that are no longer defined as obsolete. A region that was
     /// evicted from the cluster keeps all its data, which may exist nowhere else.
     fn with_obsolete_copies(mut self, previous: &Self) -> Self {

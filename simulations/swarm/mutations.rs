@@ -90,6 +90,11 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::ExpireByLocalClock => only(1, 1, &[Feature::Lifecycle, Feature::ClockJumps]),
         Mutation::NoncurrentSinceCreation => only(1, 1, &[Feature::Lifecycle]),
         Mutation::PurgeByLocalClock => only(1, 1, &[Feature::Ttls, Feature::ClockJumps]),
+        Mutation::ExpireBySlowClock | Mutation::AccumulateClockSteps => {
+            only(1, 1, &[Feature::ClusterClockJumps])
+        }
+        Mutation::SteadyTimeOmitsSuspension => only(1, 1, &[Feature::TimeSkips]),
+        Mutation::TrustDelayedHeartbeat => only(3, 1, &[Feature::TimeSkips]),
         Mutation::FinishUploadTwice | Mutation::ForgetCompletion => only(2, 1, &[Feature::Multipart]),
         Mutation::ForgetOlderVersions | Mutation::LastVersionIsCurrent => only(2, 1, &[Feature::Versions]),
 

@@ -12,6 +12,7 @@ use atoll_api::{ApiService, IgnoreRequests};
 use atoll_cluster::state::Continuity;
 use atoll_coordinator::request::Executor;
 use atoll_core::config::ClusterConfig;
+use atoll_core::format::keys::meta;
 use atoll_core::model::consensus::REGION_GROUP;
 use atoll_core::model::time::WallTime;
 use atoll_node::internals::stored_bootstrap;
@@ -20,7 +21,7 @@ use atoll_node::{
 };
 use atoll_replication::maintenance::watch::IgnoreLag;
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::store::Committer;
+use atoll_runtime::env::store::{Committer, Family, Store as _};
 use atoll_runtime::env::{Clock as _, ColdTier, Entropy, TlsCredentialStatus};
 use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::TraceOptions;
@@ -290,6 +291,14 @@ impl Boot {
         supervisor: &Arc<Supervisor>,
         continuity: Arc<Continuity>,
     ) -> Result<Components, String> {
+        let checkpoint = self
+            .machine
+            .disk
+            .contents()
+            .get(Family::Meta, &meta::steady_time());
+        if matches!(checkpoint, Ok(None)) {
+            self.machine.clock.on_start_without_checkpoint();
+        }
         let identity = self.identity()?;
         let cluster = self.cluster();
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);

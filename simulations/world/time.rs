@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use atoll_core::model::time::{Tick, WallTime};
@@ -99,12 +100,15 @@ struct Skew {
 
 /// A machine's wall clock, with adjustable offset and drift. It persists across restarts.
 #[derive(Debug, Default)]
-pub struct SimClock(Mutex<Skew>);
+pub struct SimClock {
+    skew: Mutex<Skew>,
+    requires_checkpoint: AtomicBool,
+}
 
 impl SimClock {
     fn read(&self) -> WallTime {
         let now = now().elapsed();
-        let skew = *self.0.lock();
+        let skew = *self.skew.lock();
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
         let drift = micros(now.saturating_sub(skew.since)).saturating_mul(skew.drift_ppm) / 1_000_000;
         let true_micros = EPOCH_SECONDS * 1_000_000 + micros(now + skipped()).cast_unsigned();
@@ -116,9 +120,20 @@ impl SimClock {
         self.read().as_millis() / 1000
     }
 
+    /// Corrects the clock whenever its node starts without a stored steady time.
+    pub fn require_checkpoint(&self) {
+        self.requires_checkpoint.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn on_start_without_checkpoint(&self) {
+        if self.requires_checkpoint.load(Ordering::Relaxed) {
+            self.set(0, 0);
+        }
+    }
+
     /// Sets the clock's offset and drift.
     pub fn set(&self, offset_ms: i64, drift_ppm: i64) {
-        *self.0.lock() = Skew {
+        *self.skew.lock() = Skew {
             offset_micros: offset_ms * 1000,
             drift_ppm,
             since: now().elapsed(),

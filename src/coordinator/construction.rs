@@ -24,7 +24,7 @@ use crate::consistency::staleness::Staleness;
 use crate::consistency::{Frontiers, GlobalQuorum, Sessions};
 use crate::iam::IamRecords;
 use crate::namespaces::buckets::Buckets;
-use crate::namespaces::elections::ArbiterElections;
+use crate::namespaces::elections::{ArbiterElections, ReservationTimers};
 use crate::namespaces::missed_bindings::MissedBindings;
 use crate::namespaces::settings::Settings;
 use crate::namespaces::{Bindings, Confirmations, Handovers, SettingsStore};
@@ -146,8 +146,10 @@ impl Coordinator {
             leader_writes, admitter, writer, settings_store);
         let agreement = component!(Agreement:
             node.{identity, entropy, peers, local_replica}, admitter, settings_store, global_quorum);
+        let reservation_timers = Arc::new(ReservationTimers::default());
         let elections = component!(ArbiterElections:
-            node.{identity, clock, peers, partitions, namespaces}, regions, settings_store, agreement);
+            node.{identity, clock, peers, partitions, namespaces},
+            regions, settings_store, agreement, reservation_timers);
         let bindings = component!(Bindings:
             node.{identity, clock, partitions, namespaces, peers}, placements,
             regions, settings_store, confirmations, elections);

@@ -15,7 +15,7 @@ use atoll_core::model::request::{Action, BatchRejection, Request, WriteRequest};
 use atoll_core::model::services::Cursor;
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
-use atoll_runtime::env::{Clock as _, ClusterClock};
+use atoll_runtime::env::ClusterClock;
 
 use crate::request::Executor;
 use crate::system_transaction::SystemTransaction;
@@ -80,7 +80,7 @@ impl IamRecords {
         value: &V,
         expected: &RegisterRow,
     ) -> Result<(), RequestError> {
-        let writes = vec![record.replace_if_unchanged(value, expected, self.clock.now())];
+        let writes = vec![record.replace_if_unchanged(value, expected, self.clock.expiry_time())];
         let subject = format!("key {}", record.id().key);
         let admission = self.executor.admitter.admit_unlimited()?;
         let subrequests = self.executor.subrequests(&admission);

@@ -3,6 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{Namespace, Tenant};
@@ -12,6 +13,10 @@ use atoll_core::model::namespaces::{
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
 use parking_lot::RwLock;
+use tokio::time::Instant;
+
+/// Maximum duration of a change, which ends with its request.
+const CHANGE_TIME_MAX: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX);
 
 /// The bindings of namespaces and the restrictions of tenants. Empty in a placement engine.
 #[derive(Debug, Default)]
@@ -25,8 +30,8 @@ struct Entries {
     states: BTreeMap<Namespace, BindingState>,
     /// The claims of placed buckets, indexed by name without the tenant prefix.
     claims: BTreeMap<Box<str>, BTreeMap<Namespace, WallTime>>,
-    /// The names that have an unfinished change.
-    pending: BTreeSet<Namespace>,
+    /// The names that have an unfinished change, and the time at which this node loaded the change.
+    pending: BTreeMap<Namespace, Instant>,
     /// The number of entries in `states` for each name without its tenant prefix.
     unqualified_counts: BTreeMap<Box<str>, usize>,
 }
@@ -129,14 +134,18 @@ impl BindingCatalog {
             .collect()
     }
 
-    /// Returns the names for which [`BindingState::is_abandoned`] holds.
-    pub fn abandoned(&self, now: WallTime) -> Vec<Namespace> {
+    /// Returns the unfinished changes whose requests have timed out. A deadline may stem from a fast
+    /// clock, so monotonic time also limits a change.
+    pub fn abandoned(&self, now: WallTime) -> Vec<(Namespace, BindingState)> {
         let entries = self.entries.read();
-        let pending = entries.pending.iter();
-        pending
-            .filter(|name| entries.states[*name].is_abandoned(now))
-            .cloned()
-            .collect()
+        let mut abandoned = Vec::new();
+        for (name, since) in &entries.pending {
+            let state = &entries.states[name];
+            if state.is_overdue(now) || since.elapsed() >= CHANGE_TIME_MAX {
+                abandoned.push((name.clone(), state.clone()));
+            }
+        }
+        abandoned
     }
 
     /// Returns the oldest claim of a placed namespace to a bucket name.
@@ -196,13 +205,16 @@ impl BindingCatalog {
     pub(super) fn insert(&self, namespace: Namespace, state: BindingState) {
         let mut entries = self.entries.write();
         self.is_used.store(true, Ordering::Release);
+        if entries.states.get(&namespace) == Some(&state) {
+            return;
+        }
         entries.remove(&namespace);
         if let Some(at) = state.current.bucket {
             let claims = entries.claims.entry(namespace.unqualified_name().into());
             claims.or_default().insert(namespace.clone(), at);
         }
         if state.pending.is_some() {
-            entries.pending.insert(namespace.clone());
+            entries.pending.insert(namespace.clone(), Instant::now());
         }
         *entries
             .unqualified_counts
@@ -234,6 +246,20 @@ pub(super) fn changing_error() -> RequestError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn change_with_a_distant_deadline_lasts_as_long_as_a_request() {
+        let catalog = BindingCatalog::default();
+        let state = BindingState {
+            current: Assignment::default(),
+            pending: Some((Assignment::default(), WallTime::from_millis(3_600_000))),
+        };
+        for expected in [0, 0, 1] {
+            catalog.insert("shop".parse().unwrap(), state.clone());
+            assert_eq!(catalog.abandoned(WallTime::default()).len(), expected);
+            tokio::time::advance(CHANGE_TIME_MAX / 2).await;
+        }
+    }
 
     #[test]
     fn name_is_bound_until_its_last_tenant_is_dropped() {

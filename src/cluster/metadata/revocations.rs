@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use atoll_auth::{AuthKey, SessionOrigin, SignedRevocations};
 use atoll_core::format::access_key;
@@ -16,6 +17,10 @@ use atoll_core::model::time::WallTime;
 use parking_lot::RwLock;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+
+/// Running time for which a revocation must stay expired before it is removed. A fast clock that
+/// is corrected within this time revives no session, even if all machines share that clock.
+const REMOVAL_DELAY: Duration = Duration::from_secs(86_400);
 
 /// A revocation that waits for the next write of its list. Dropping it leaves the queue.
 pub struct QueuedRevocation {
@@ -31,6 +36,10 @@ struct CachedList {
     known: RevokedSessions,
     /// The revocations in the record that are signed with the newest version of `auth.key`.
     stored: RevokedSessions,
+    /// The start of the current removal delay, and the earliest clock reading since then.
+    delay: Option<(Instant, WallTime)>,
+    /// The earliest clock reading during the last complete removal delay.
+    expired_through: WallTime,
     next_write: Arc<Mutex<Option<Instant>>>,
     queue: Vec<Weak<QueuedRevocation>>,
 }
@@ -68,6 +77,7 @@ impl RevocationCatalog {
         let mut lists = self.0.write();
         let list = lists.entry(scope).or_default();
         list.known.merge(&authentic);
+        list.known.expire(list.expired_through);
         list.stored = stored;
     }
 
@@ -117,12 +127,56 @@ impl RevocationCatalog {
     pub fn expire(&self, now: WallTime) -> Vec<RevocationScope> {
         let mut incomplete = Vec::new();
         for (scope, list) in &mut *self.0.write() {
-            list.known.expire(now);
-            list.stored.expire(now);
+            let (since, earliest) = list.delay.get_or_insert((Instant::now(), now));
+            *earliest = now.min(*earliest);
+            if since.elapsed() >= REMOVAL_DELAY {
+                list.expired_through = *earliest;
+                list.delay = Some((Instant::now(), now));
+            }
+            list.expired_through = list.expired_through.min(now);
+            list.known.expire(list.expired_through);
+            list.stored.expire(list.expired_through);
             if list.known != list.stored {
                 incomplete.push(*scope);
             }
         }
         incomplete
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn revocation_survives_a_fast_clock() {
+        let catalog = RevocationCatalog::default();
+        let selector = SessionSelector {
+            owner: None,
+            id: Some(1),
+        };
+        let before = WallTime::from_millis(1);
+        let after = WallTime::from_millis(2);
+        let mut list = CachedList::default();
+        list.known.add(
+            selector,
+            Revocation {
+                cutoff: before,
+                until: after,
+            },
+        );
+        catalog.0.write().insert(RevocationScope::Cluster, list);
+        for (now, is_kept) in [
+            (after, true),
+            (before, true),
+            (after, true),
+            (after, true),
+            (after, false),
+        ] {
+            catalog.expire(now);
+            let known = catalog.list(RevocationScope::Cluster);
+            assert_eq!(known.contains(SessionOwner::Operator, &[1], before), is_kept);
+            tokio::time::advance(REMOVAL_DELAY / 2).await;
+        }
     }
 }

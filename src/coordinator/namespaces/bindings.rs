@@ -171,7 +171,7 @@ impl Bindings {
             let stored = self.load(&execution.request.namespace).await?;
             let current = &stored.state.current;
             match &stored.state.pending {
-                Some(_) if stored.state.is_abandoned(self.clock.now()) => {
+                Some(_) if stored.state.is_overdue(self.clock.now()) => {
                     stored.roll_back(subrequests).await?;
                 }
                 Some((next, _)) if next.is_equivalent(to) => {
@@ -384,10 +384,10 @@ impl Bindings {
 
     /// Rolls back the changes that a crash or a disconnected client left unfinished.
     pub async fn roll_back_abandoned(&self, subrequests: Subrequests<'_>) -> Result<(), RequestError> {
-        for namespace in self.namespaces.bindings.abandoned(self.clock.now()) {
+        for (namespace, state) in self.namespaces.bindings.abandoned(self.clock.now()) {
             let rolling_back = async {
                 let stored = self.load(&namespace).await?;
-                if self.decider()? == self.identity.region && stored.state.is_abandoned(self.clock.now()) {
+                if self.decider()? == self.identity.region && stored.state == state {
                     stored.roll_back(subrequests).await?;
                 }
                 Ok::<(), RequestError>(())

@@ -1,6 +1,7 @@
 //! Elections that keep regions from creating the same namespace or bucket concurrently (decision
 //! 0065).
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -29,8 +31,9 @@ use crate::routing::ClusterRegions;
 /// longer than the usual request timeout plus replication lag.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The highest value that `max_clock_drift_ms` can have in any region.
-const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of reservations that a node times, in about 100 KB. Discarding a timer only
+/// extends its reservation.
+const TIMERS_MAX: usize = 1024;
 
 /// A proposed arbiter, and the epoch in which that region joined.
 pub type ArbiterCandidate = (RegionId, Option<Epoch>);
@@ -42,15 +45,28 @@ pub struct BucketNameReservation {
     /// Timestamp of the name's claim record when the reservation was made. Creating the bucket
     /// updates that record, which ends the reservation.
     claimed_at: Hlc,
+    /// Read only by version 1.0. Later versions use monotonic time.
     expires_at: WallTime,
 }
 
-impl BucketNameReservation {
-    /// Returns whether the reservation has timed out. An expiration time that is too far ahead stems
-    /// from a fast clock, and must not block the name until it is reached.
-    fn is_expired(&self, now: WallTime) -> bool {
-        let latest = now.plus(RESERVATION_TIMEOUT + CLOCK_DRIFT_MAX);
-        self.expires_at <= now || self.expires_at > latest
+/// The times at which this node first read the reservations of other tenants, by subject and
+/// instance. A timeout that starts then is independent of wall clocks (decision 0134).
+#[derive(Default)]
+pub struct ReservationTimers(Mutex<VecDeque<(String, u64, Instant)>>);
+
+impl ReservationTimers {
+    /// Returns whether the reservation that `decision` chose has timed out. The first call starts
+    /// the timer.
+    fn has_expired(&self, decision: Decision<'_>) -> bool {
+        let mut timers = self.0.lock();
+        for (subject, instance, since) in &*timers {
+            if subject == decision.subject && *instance == decision.instance {
+                return since.elapsed() >= RESERVATION_TIMEOUT;
+            }
+        }
+        timers.truncate(TIMERS_MAX - 1);
+        timers.push_front((decision.subject.to_owned(), decision.instance, Instant::now()));
+        false
     }
 }
 
@@ -64,6 +80,7 @@ pub struct ArbiterElections {
     pub regions: Arc<ClusterRegions>,
     pub settings_store: Arc<SettingsStore>,
     pub agreement: Arc<Agreement>,
+    pub reservation_timers: Arc<ReservationTimers>,
 }
 
 impl ArbiterElections {
@@ -142,22 +159,34 @@ impl ArbiterElections {
             instance: 0,
             voters: &voters,
         };
-        let is_active = |reservation: &BucketNameReservation| {
-            reservation.claimed_at >= claimed_at && !reservation.is_expired(self.clock.now())
+        let mut proposed = BucketNameReservation {
+            bucket: bucket.clone(),
+            claimed_at,
+            expires_at: self.clock.now().plus(RESERVATION_TIMEOUT),
         };
+        // Whether the current instance is known to have been decided during this call.
+        let mut is_fresh = false;
         loop {
-            // Each attempt reads the clock, because a jump makes an earlier proposal expire.
-            let proposed = BucketNameReservation {
-                bucket: bucket.clone(),
-                claimed_at,
-                expires_at: self.clock.now().plus(RESERVATION_TIMEOUT),
+            let chosen = match self.decide(decision, &proposed, executor, deadline).await? {
+                Ok(chosen) => chosen,
+                Err(later) => {
+                    decision.instance = later;
+                    continue;
+                }
             };
-            decision.instance = match self.decide(decision, &proposed, executor, deadline).await? {
-                Ok(chosen) if !is_active(&chosen) => decision.instance.saturating_add(1),
-                Ok(chosen) if chosen.bucket == *bucket => return Ok(()),
-                Ok(_) => return Err(name_taken()),
-                Err(later) => later,
-            };
+            if chosen.claimed_at >= claimed_at {
+                if chosen.bucket == *bucket {
+                    if is_fresh || chosen.expires_at == proposed.expires_at {
+                        return Ok(());
+                    }
+                    // Renews the reservation of an earlier request, which may be about to expire.
+                    proposed.claimed_at = chosen.claimed_at;
+                } else if !self.reservation_timers.has_expired(decision) {
+                    return Err(name_taken());
+                }
+            }
+            decision.instance = decision.instance.saturating_add(1);
+            is_fresh = true;
         }
     }
 
@@ -198,17 +227,21 @@ fn outdated_error() -> RequestError {
 mod tests {
     use super::*;
 
-    #[test]
-    fn reservation_made_by_a_fast_clock_is_expired() {
-        let reserved_at = WallTime::from_millis(10_000_000);
-        let reservation = BucketNameReservation {
-            bucket: "photos".parse().unwrap(),
-            claimed_at: Hlc::ZERO,
-            expires_at: reserved_at.plus(RESERVATION_TIMEOUT),
+    #[tokio::test(start_paused = true)]
+    async fn reservation_expires_a_timeout_after_it_is_first_read() {
+        let timers = ReservationTimers::default();
+        let has_expired = |subject: &str, instance: u64| {
+            timers.has_expired(Decision {
+                subject,
+                instance,
+                voters: &[],
+            })
         };
-        assert!(!reservation.is_expired(reserved_at));
-        assert!(!reservation.is_expired(reserved_at.minus(CLOCK_DRIFT_MAX)));
-        assert!(reservation.is_expired(reserved_at.minus(2 * CLOCK_DRIFT_MAX)));
-        assert!(reservation.is_expired(reservation.expires_at));
+        for expected in [false, false, true, true] {
+            assert_eq!(has_expired("name:photos", 0), expected);
+            tokio::time::advance(RESERVATION_TIMEOUT / 2).await;
+        }
+        assert!(!has_expired("name:photos", 1), "a renewal has its own timer");
+        assert!(!has_expired("name:videos", 0));
     }
 }

@@ -18,8 +18,8 @@ use atoll_core::model::request::WriteRequest;
 use atoll_core::model::time::Hlc;
 use atoll_core::model::{RequestError, limits};
 use atoll_replication::partition::PartitionHandle;
+use atoll_runtime::env::ClusterClock;
 use atoll_runtime::env::store::Family;
-use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_storage::Database;
 use atoll_storage::partition::{StoredRows, read_value};
 use bytes::Bytes;
@@ -147,7 +147,7 @@ impl SettingsStore {
         let Some(row) = record.row(self.database.store.as_ref())? else {
             return Ok(None);
         };
-        let now = self.clock.now();
+        let now = self.clock.expiry_time();
         let current = row.entity_tag(now).zip(row.visible(now).next());
         Ok(current.map(|(tag, (version, content))| StoredRecord {
             tag,
@@ -170,7 +170,7 @@ impl SettingsStore {
             let mut tags = [const { None }; N];
             for (tag, record) in tags.iter_mut().zip(records) {
                 let row = rows.row(&record.clone().row())?;
-                *tag = row.and_then(|row| row.entity_tag(self.clock.now()));
+                *tag = row.and_then(|row| row.entity_tag(self.clock.expiry_time()));
             }
             Ok(tags)
         };

@@ -15,7 +15,7 @@ use atoll_core::model::request::Query;
 use atoll_core::model::results::{PartitionDigest, QueryResult};
 use atoll_replication::partition::{Searcher, conflict_log, objects, reading};
 use atoll_runtime::admission::{Admission, Queue};
-use atoll_runtime::env::{Clock as _, ClusterClock};
+use atoll_runtime::env::ClusterClock;
 use atoll_storage::Database;
 use tokio::time::timeout_at;
 
@@ -37,7 +37,7 @@ impl Reader {
         let store = self.database.store.as_ref();
         let mut id = id.clone();
         id.record.namespace = self.namespaces.stored_name(&id.record.namespace);
-        let now = self.clock.now();
+        let now = self.clock.expiry_time();
         reading::LiveRowReader {
             store,
             partition,
@@ -112,7 +112,7 @@ impl Reader {
         Ok(match query {
             Query::Parts(record, page) => {
                 let partition = scope.single_partition();
-                let now = self.clock.now();
+                let now = self.clock.expiry_time();
                 let reader = reading::LiveRowReader {
                     store,
                     partition,
@@ -136,7 +136,7 @@ impl Reader {
                     prefix,
                     after: page.after.as_deref(),
                 };
-                let now = self.clock.now();
+                let now = self.clock.expiry_time();
                 QueryResult::Keys(reading::list(store, &listing, page.limit, now, count, within)?)
             }
             Query::Objects(ObjectQuery::Search(search)) => {

@@ -321,6 +321,14 @@ pub enum Mutation {
     KeepExpiredValues,
     /// Values with a TTL are purged at the time of the local wall clock.
     PurgeByLocalClock,
+    /// Requests compare TTLs with a clock that was set back, although TTLs start at steady time.
+    ExpireBySlowClock,
+    /// A node without peers follows any number of small clock jumps.
+    AccumulateClockSteps,
+    /// Steady time stands still while the machine is suspended.
+    SteadyTimeOmitsSuspension,
+    /// A peer's clock is estimated from its most delayed heartbeat.
+    TrustDelayedHeartbeat,
     /// A multipart upload is completed or aborted without checking that it is still in progress.
     FinishUploadTwice,
     /// The retry of a successful `CompleteMultipartUpload` request is rejected.

@@ -406,9 +406,8 @@ impl PartitionEngine {
             .services
             .hybrid_clock
             .reserve(latest, changes_max.max(1) as u64);
-        builder.retain_outcomes_from(latest);
         builder.set_region_count(self.services.peers.voters().len() + 1);
-        builder.add_writes(self.replica(), hlc, now, transactions)?;
+        builder.add_writes(self.replica(), hlc, latest, transactions)?;
         for (write, read) in waiters.writes.iter().zip(builder.read_bytes()) {
             // Charge only the bytes read beyond the request's own size. Admission control already
             // accounts for that size.

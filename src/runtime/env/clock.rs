@@ -8,9 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_core::inject_bug;
 use atoll_core::model::health::{clock_offset_ms, median_ms};
-use atoll_core::model::time::{
-    STEP_MAX, SteadyTime, SteadyTimeCheckpoint, Support, Tick, WallTime, is_far_future,
-};
+use atoll_core::model::time::{SteadyTime, SteadyTimeCheckpoint, Tick, WallTime, is_far_future};
 use parking_lot::Mutex;
 
 /// A physical clock. Wall time may jump in either direction, so only the hybrid logical clock may
@@ -148,6 +146,14 @@ impl ClusterClock {
         self.now().max(self.steady_time())
     }
 
+    /// Returns the time by which requests treat values as expired. TTLs start at
+    /// [`Self::latest_time`], so any earlier time would extend them.
+    #[must_use]
+    pub fn expiry_time(&self) -> WallTime {
+        inject_bug!(ExpireBySlowClock, return self.now());
+        self.latest_time()
+    }
+
     /// Returns the difference between [`Self::latest_time`] and [`Self::passed_time`].
     #[must_use]
     pub fn uncertainty(&self) -> Duration {
@@ -170,7 +176,7 @@ impl ClusterClock {
     /// Continues from the checkpoint of an earlier process. Must precede any use of the clock.
     pub fn resume(&self, checkpoint: SteadyTimeCheckpoint) {
         let tick = self.local.tick();
-        *self.steady.lock() = SteadyTime { checkpoint, tick };
+        *self.steady.lock() = SteadyTime::resume(checkpoint, tick);
         self.synchronize([], []);
     }
 
@@ -202,9 +208,17 @@ impl ClusterClock {
         } else {
             cluster_ms.saturating_mul(1000)
         };
-        let support = support_for(cluster_ms, &[nodes_ms, regions_ms].concat());
         let reading = time_at(tick, offset_micros);
-        steady.observe(reading, tick, support);
+        let mut known_ms = [nodes_ms, regions_ms].concat();
+        known_ms.sort_unstable();
+        let confirmed = known_ms.iter().rev().nth(1).map(|second_ms| {
+            if second_ms.saturating_add_unsigned(self.tolerance_ms) >= cluster_ms {
+                reading
+            } else {
+                time_at(tick, second_ms.saturating_mul(1000))
+            }
+        });
+        steady.observe(reading, tick, confirmed);
         let steady_micros = steady.checkpoint.time.as_micros().wrapping_sub(tick.as_micros());
         self.steady_offset_micros
             .store(steady_micros.cast_signed(), Ordering::Relaxed);
@@ -220,16 +234,6 @@ impl ClusterClock {
 
 fn time_at(tick: Tick, offset_micros: i64) -> WallTime {
     WallTime::from_micros(tick.as_micros().saturating_add_signed(offset_micros))
-}
-
-/// Compares the clock offset `chosen_ms` with all known offsets, which include it.
-fn support_for(chosen_ms: i64, known_ms: &[i64]) -> Support {
-    let agrees = |offset_ms: &&i64| Duration::from_millis(offset_ms.abs_diff(chosen_ms)) <= STEP_MAX;
-    match known_ms.iter().filter(agrees).count() {
-        2.. => Support::Confirmed,
-        _ if known_ms.len() == 1 => Support::Alone,
-        _ => Support::Disputed,
-    }
 }
 
 impl Clock for ClusterClock {

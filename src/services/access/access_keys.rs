@@ -329,7 +329,6 @@ impl AccessKeyAdmin {
         let row = self.iam.read(record.id()).await?;
         catalog.apply(auth_key, record.id(), &row);
         let mut list = catalog.list(scope);
-        list.expire(self.clock.now());
         let batch = catalog.unwritten(scope);
         for chunk in batch.chunks(REVOCATIONS_PER_YIELD) {
             for queued in chunk {
@@ -524,7 +523,7 @@ impl LeaderWorker for AccessKeyWorker {
     async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
         let admin = &self.admin;
         admin.report_staleness();
-        self.incomplete = admin.access.revocations.expire(admin.clock.now());
+        self.incomplete = admin.access.revocations.expire(admin.clock.passed_time());
         Ok(())
     }
 

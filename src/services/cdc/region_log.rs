@@ -150,7 +150,7 @@ impl RegionLog {
                 .catch_up_with_region(PartitionScope::Partition(partition))
                 .await?;
         }
-        let now = self.clock.now();
+        let now = self.clock.expiry_time();
         let reading = self.database.run(move |store| {
             events::serve(
                 &LiveRowReader {

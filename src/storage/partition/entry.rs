@@ -100,8 +100,6 @@ pub struct EntryBuilder<'a> {
     writes: WriteSet,
     results: Vec<Result<WriteResult, TransactionRejection>>,
     read_bytes: Vec<usize>,
-    /// The earliest time for new idempotency records.
-    outcomes_from: WallTime,
     /// Whether a commit was replayed from the log.
     has_replayed: bool,
     repairs: Repairs,
@@ -144,7 +142,6 @@ impl<'a> EntryBuilder<'a> {
             writes: WriteSet::new(),
             results: Vec::new(),
             read_bytes: Vec::new(),
-            outcomes_from: WallTime::default(),
             has_replayed: false,
             repairs: Repairs::default(),
             index_writes: WriteSet::new(),

@@ -9,7 +9,7 @@ use atoll_core::model::ids::RegionId;
 
 use super::{Claim, PAUSE, Repeated, commands, in_region, machines, members};
 use crate::runner::params::DEFAULT_REPLICAS;
-use crate::swarm::{Activity, Call, Context, Definition, Feature, Property, Target};
+use crate::swarm::{Activity, Call, Context, Definition, Property, Target};
 use crate::world::raft_state::stored_identity;
 use crate::world::site::Site;
 use crate::world::{Membership, World};
@@ -23,8 +23,6 @@ pub const ROLLING_RESTARTS: Definition = Definition {
 /// Starts the cluster at the level of release 1.0.0, upgrades every node and finalizes.
 pub const UPGRADE: Definition = Definition {
     percent: 8,
-    // The protection against a wrong clock survives a restart only from feature level 3.
-    excludes: &[Feature::ClockJumps],
     activity: Some(|_| Arc::new(Upgrade)),
     ..Definition::DEFAULT
 };

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::{await_reclaimed, random_body, scatter, set_versioning, with_query};
 use crate::swarm::expectations::{Expected, Operation, expect};
+use crate::swarm::faults::clocks::{self, CLOCK_SYNC_TIME};
 use crate::swarm::{Activity, Call, Container, Context, Definition, Feature, Key, Target};
 use crate::world::canaries::Canary;
 use crate::world::time;
@@ -43,8 +44,6 @@ const SHORT: Duration = Duration::from_secs(4);
 const LONG: Duration = Duration::from_secs(900);
 /// Bound on the difference between two correct clocks.
 const CLOCK_ERROR: Duration = Duration::from_millis(600);
-/// Time for every node to observe a corrected clock: one heartbeat window plus one check.
-const CLOCK_SYNC_TIME: Duration = Duration::from_secs(5);
 /// Time before the end of a period at which the data is read.
 const PROBE_LEAD: Duration = Duration::from_millis(300);
 
@@ -55,13 +54,18 @@ const RECORDS: &str = "expiring-records";
 const TTL_SCENARIOS: usize = 8;
 
 /// Returns the earliest true time at which a period may end if it runs from `start`.
-fn end_of(context: &Context, start: &Operation, period: Duration) -> WallTime {
-    let mut error = CLOCK_ERROR;
+fn end_of(start: &Operation, period: Duration) -> WallTime {
+    start.sent_at.plus(period).minus(CLOCK_ERROR)
+}
+
+/// Returns the time by which jumps can shorten a period. A node without peers follows small jumps
+/// at both ends of the period (decision 0134).
+fn jump_error(context: &Context) -> Duration {
     if context.plan().has(Feature::ClockJumps) {
-        // A node follows a small jump without confirmation, at both ends of the period.
-        error += 2 * STEP_MAX;
+        2 * STEP_MAX
+    } else {
+        Duration::ZERO
     }
-    start.sent_at.plus(period).minus(error)
 }
 
 /// Returns whether the periods that start during the faults end within the run. A period that
@@ -108,15 +112,25 @@ impl History {
         self.operations.iter().all(Operation::is_durable)
     }
 
+    /// Returns whether a period that lasts until `end` cannot have ended yet.
+    async fn is_before(&self, context: &Context, end: WallTime) -> bool {
+        let now = time::true_time();
+        // A deletion needs two clocks, but reads compare a TTL with the later of two clocks.
+        let regions = if self.key.container == RECORDS { 3 } else { 2 };
+        now.plus(jump_error(context)) < end
+            || (now < end && clocks::have_been_compared(context, regions).await)
+    }
+
     /// Expects `read` to succeed until `end`. If that time is near, reads just before it.
     async fn expect_until(&self, context: &Context, read: Call, end: WallTime) {
         let remaining = Duration::from_millis(end.millis_since(time::true_time()));
         if remaining > 3 * SHORT {
+            let end = end.minus(jump_error(context));
             return expect(context, &self.operations, Expected::PresentUntil(read, end));
         }
         context.sleep(remaining.saturating_sub(PROBE_LEAD)).await;
         let reply = context.send(self.region, &read).await;
-        if reply.status() == Some(404) && time::true_time() < end {
+        if reply.status() == Some(404) && self.is_before(context, end).await {
             expect(
                 context,
                 &self.operations,
@@ -268,19 +282,17 @@ async fn run_scenario(context: &Context, scenario: Scenario) -> Option<Due> {
         _ => history.put(context),
     };
     let first = history.send(context, call).await?;
-    let end = end_of(context, &first, SHORT);
+    let end = end_of(&first, SHORT);
     match scenario {
         Scenario::Expire(_) => history.expect_until(context, get, end).await,
         Scenario::Keep => {
-            history
-                .expect_until(context, get, end_of(context, &first, LONG))
-                .await;
+            history.expect_until(context, get, end_of(&first, LONG)).await;
             return None;
         }
         Scenario::Overwrite(_) | Scenario::Supersede => {
             context.sleep(SHORT + context.rng().up_to(2 * DAY)).await;
             let second = history.send(context, history.put(context)).await?;
-            let end = end_of(context, &second, SHORT);
+            let end = end_of(&second, SHORT);
             if matches!(scenario, Scenario::Supersede) {
                 history.expect_forever(context, get);
                 history
@@ -301,14 +313,14 @@ async fn run_scenario(context: &Context, scenario: Scenario) -> Option<Due> {
             };
             context.sleep(context.rng().up_to(SHORT)).await;
             history.send(context, rescue).await?;
-            if time::true_time() < end {
+            if history.is_before(context, end).await {
                 context.reached("expiration canceled in time");
                 history.expect_forever(context, get);
             }
             return None;
         }
         Scenario::Retain => {
-            let end = end_of(context, &first, 3 * SHORT);
+            let end = end_of(&first, 3 * SHORT);
             history
                 .expect_until(context, history.get_version(&first), end)
                 .await;
@@ -410,14 +422,14 @@ async fn write_with_ttl(context: &Context, ttl: Duration) -> Option<Canary> {
         .send(context, put(ttl).json(&canary.to_string().into()))
         .await?;
     history
-        .expect_until(context, Call::get(path.as_str()), end_of(context, &first, ttl))
+        .expect_until(context, Call::get(path.as_str()), end_of(&first, ttl))
         .await;
     if ttl == SHORT && rng.percent(50) {
         context.sleep(rng.up_to(SHORT)).await;
         history.region = context.random_region();
         let second = history.send(context, put(LONG).json(&"renewed".into())).await?;
         history
-            .expect_until(context, Call::get(path.as_str()), end_of(context, &second, LONG))
+            .expect_until(context, Call::get(path.as_str()), end_of(&second, LONG))
             .await;
         context.reached("TTL renewed near its end");
     }

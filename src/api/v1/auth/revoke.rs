@@ -26,7 +26,7 @@ pub(super) async fn revoke(request: &AuthRequest<'_>) -> HttpResult {
     let (scope, selector) = authorize(request, &caller, parse_selector(&id)?)?;
     let mut revocation = Revocation::permanent(request.now());
     if selector.id.is_some() {
-        revocation.until = request.now().plus(LINK_LIFETIME);
+        revocation.until = request.security.clock.latest_time().plus(LINK_LIFETIME);
     }
     Box::pin(request.access_keys.revoke_sessions(scope, selector, revocation)).await?;
     request.audit(("auth.revoke", &id), Ok(&caller), None).await;
@@ -169,7 +169,9 @@ async fn presented_session(
 async fn end_session(request: &AuthRequest<'_>, mut session: Session) -> Result<(), Problem> {
     let origin = session.origin;
     if session.user().is_some() && origin.credentials.is_none() {
-        session.until = session.until.max(request.now().plus(RENEWAL_PERIOD));
+        session.until = session
+            .until
+            .max(request.security.clock.latest_time().plus(RENEWAL_PERIOD));
     }
     session.until = session.until.plus(LINK_LIFETIME);
     let selector = SessionSelector {

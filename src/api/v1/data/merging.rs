@@ -9,7 +9,6 @@ use atoll_core::model::request::Request;
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::Clock as _;
 use atoll_services::merge_handlers::describe_failure;
 use axum::http::HeaderValue;
 use bytes::Bytes;
@@ -40,7 +39,7 @@ pub(super) async fn merge(
     row: &RegisterRow,
     admission: &Admission,
 ) -> Result<Option<Box<Merged>>, RequestError> {
-    let now = api.clock.now();
+    let now = api.clock.expiry_time();
     let siblings: Vec<&Content> = row.visible(now).map(|(_, content)| content).collect();
     let handler = api.namespaces.read(&request.namespace, |config| {
         config.merge_handler.as_deref().cloned()

@@ -13,7 +13,6 @@ use atoll_core::model::request::{Action, Request, Transaction};
 use atoll_core::model::results::{ListedKey, QueryResult};
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{Committed, RequestError};
-use atoll_runtime::env::Clock as _;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
@@ -226,7 +225,7 @@ impl ReadContext<'_> {
     /// Returns the current time, used to hide expired values.
     pub fn now(&self) -> WallTime {
         self.merged
-            .map_or_else(|| self.api.clock.now(), |merged| merged.now)
+            .map_or_else(|| self.api.clock.expiry_time(), |merged| merged.now)
     }
 
     /// Adds a row's entity tag and version to its response, or returns 304 if `If-None-Match`

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use crate::inject_bug;
 use crate::model::time::{Tick, WallTime};
 
 /// Number of recent heartbeats from which the best sample is chosen: about 5 s at the default
@@ -35,6 +36,10 @@ impl ClockOffsets {
     /// 1989).
     #[must_use]
     pub fn offset_ms(&self) -> Option<i64> {
+        inject_bug!(
+            TrustDelayedHeartbeat,
+            return self.offsets_ms.iter().copied().min()
+        );
         self.offsets_ms.iter().copied().max()
     }
 }

@@ -3,11 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::model::cluster::placement::{GLOBAL, PlacementName};
-use crate::model::limits::REQUEST_TIMEOUT_MS_MAX;
 use crate::model::time::WallTime;
-
-/// Maximum time until the deadline of a pending change: the longest request, plus clock skew.
-const DEADLINE_AHEAD_MS_MAX: u64 = 2 * REQUEST_TIMEOUT_MS_MAX;
 
 /// The engine that stores a namespace: a placement, or `None` for all regions.
 pub type Location = Option<PlacementName>;
@@ -119,13 +115,10 @@ impl BindingState {
         }
     }
 
-    /// Returns whether there is an unfinished change whose request has timed out. A deadline that no
-    /// request could have stems from a fast clock, and must not block writes until it is reached.
+    /// Returns whether there is an unfinished change whose deadline has passed.
     #[must_use]
-    pub fn is_abandoned(&self, now: WallTime) -> bool {
-        self.pending
-            .as_ref()
-            .is_some_and(|(_, until)| *until < now || until.millis_since(now) > DEADLINE_AHEAD_MS_MAX)
+    pub fn is_overdue(&self, now: WallTime) -> bool {
+        self.pending.as_ref().is_some_and(|(_, until)| *until < now)
     }
 }
 
@@ -136,18 +129,4 @@ pub enum BindingChange {
     Assign { from: Vec<Location>, to: Assignment },
     /// Fails if any region of the executing engine has records or a bucket under the name.
     CheckEmpty,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn change_started_by_a_fast_clock_is_abandoned() {
-        let mut state = BindingState::default();
-        state.pending = Some((state.current.clone(), WallTime::from_millis(3_600_000)));
-        for (now_ms, expected) in [(0, true), (3_590_000, false), (3_600_001, true)] {
-            assert_eq!(state.is_abandoned(WallTime::from_millis(now_ms)), expected);
-        }
-    }
 }

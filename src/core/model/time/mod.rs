@@ -15,7 +15,5 @@ mod tick;
 
 pub use backoff::Backoff;
 pub use hlc::{DriftError, Hlc, HybridClock, WallTime, check_time, check_timestamp};
-pub use steady_time::{
-    CHECKPOINT_INTERVAL, STEP_MAX, SteadyTime, SteadyTimeCheckpoint, Support, is_far_future,
-};
+pub use steady_time::{CHECKPOINT_INTERVAL, STEP_MAX, SteadyTime, SteadyTimeCheckpoint, is_far_future};
 pub use tick::Tick;

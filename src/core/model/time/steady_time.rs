@@ -1,20 +1,24 @@
-//! An estimate of the time that one wrong wall clock cannot move (decision 0100).
+//! An estimate of the time that one wrong wall clock cannot move (decisions 0100 and 0134).
 //!
 //! Steady time advances with the monotonic clock and is stored across restarts. It follows a jump
 //! of the wall clock only when a second machine confirms the jump. A node without peers cannot
-//! distinguish downtime from a wrong clock, so it follows a jump after a waiting period. A
-//! jump into the far future always needs the waiting period.
+//! distinguish downtime from a wrong clock, so it follows small jumps at once and others after a
+//! waiting period. A jump into the far future always needs the waiting period.
 
 use std::time::Duration;
 
+use crate::inject_bug;
 use crate::model::objects::lock::DAY;
 use crate::model::time::hlc::{WallTime, check_time};
 use crate::model::time::tick::Tick;
 
 /// Interval at which a node stores its [`SteadyTimeCheckpoint`].
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// Largest jump that needs no confirmation. Covers the age of the checkpoint and a reboot.
+/// Largest sum of jumps that a node without peers follows at once. Covers the age of the checkpoint
+/// and a reboot.
 pub const STEP_MAX: Duration = Duration::from_secs(180);
+/// Inverse of the drift that does not count toward [`STEP_MAX`]: 500 ppm, the limit of NTP.
+const DRIFT_DIVISOR: u32 = 2000;
 /// Longest waiting period, in days. The period equals the jump, but lasts at least one day.
 const WAIT_DAYS_MAX: u32 = 7;
 /// The start of 2026. An earlier steady time comes from a clock that had not been set.
@@ -25,17 +29,6 @@ const PLAUSIBLE_FROM: WallTime = WallTime::from_millis(1_767_225_600_000);
 #[must_use]
 pub fn is_far_future(steady: WallTime, reading: WallTime) -> bool {
     steady >= PLAUSIBLE_FROM && check_time(steady, reading).is_err()
-}
-
-/// The support that a wall clock reading has among the known clocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Support {
-    /// At least two machines agree on the reading.
-    Confirmed,
-    /// No other machine's clock is known.
-    Alone,
-    /// All other known clocks differ from the reading.
-    Disputed,
 }
 
 /// The state that survives a restart.
@@ -51,43 +44,77 @@ pub struct SteadyTimeCheckpoint {
 pub struct SteadyTime {
     pub checkpoint: SteadyTimeCheckpoint,
     /// The monotonic time to which the checkpoint applies.
-    pub tick: Tick,
+    tick: Tick,
+    /// The time without the unconfirmed jumps that this process has followed.
+    anchor: WallTime,
+    /// Whether `anchor` stems only from the local clock, because there was no checkpoint.
+    is_assumed: bool,
 }
 
 impl SteadyTime {
-    /// Starts from a reading that is taken to be correct.
+    /// Starts from a reading that is taken to be correct until a peer's clock is known.
     #[must_use]
     pub fn new(time: WallTime, tick: Tick) -> Self {
-        let waited = Duration::ZERO;
         Self {
-            checkpoint: SteadyTimeCheckpoint { time, waited },
-            tick,
+            is_assumed: true,
+            ..Self::accepted(time, tick)
         }
     }
 
-    /// Advances to `tick`, at which the wall clock shows `reading`.
-    pub fn observe(&mut self, reading: WallTime, tick: Tick, support: Support) {
-        let elapsed = tick.duration_since(self.tick);
+    fn accepted(time: WallTime, tick: Tick) -> Self {
+        let waited = Duration::ZERO;
+        Self::resume(SteadyTimeCheckpoint { time, waited }, tick)
+    }
+
+    /// Continues from the checkpoint of an earlier process.
+    #[must_use]
+    pub fn resume(checkpoint: SteadyTimeCheckpoint, tick: Tick) -> Self {
+        Self {
+            checkpoint,
+            tick,
+            anchor: checkpoint.time,
+            is_assumed: false,
+        }
+    }
+
+    /// Advances to `tick`, at which the upper median of the known clocks shows `reading`.
+    /// `confirmed` is the latest time that two machines have reached, or `None` without peers.
+    pub fn observe(&mut self, reading: WallTime, tick: Tick, confirmed: Option<WallTime>) {
+        let mut elapsed = tick.duration_since(self.tick);
+        inject_bug!(
+            SteadyTimeOmitsSuspension,
+            elapsed = elapsed.min(CHECKPOINT_INTERVAL)
+        );
         let time = self.checkpoint.time.plus(elapsed);
-        let jump = Duration::from_micros(time.as_micros().abs_diff(reading.as_micros()));
-        let support = match support {
-            // The machines may share a faulty time server.
-            Support::Confirmed if is_far_future(time, reading) => Support::Alone,
-            other => other,
-        };
-        let waited = match support {
-            Support::Alone => self.checkpoint.waited.saturating_add(elapsed),
-            Support::Confirmed | Support::Disputed => Duration::ZERO,
-        };
-        let has_waited = waited >= jump.clamp(DAY, DAY * WAIT_DAYS_MAX);
-        *self = if jump <= STEP_MAX || support == Support::Confirmed || has_waited {
-            Self::new(reading, tick)
+        let expected = self.anchor.plus(elapsed);
+        // Machines that agree on the far future may share a faulty time server.
+        if let Some(confirmed) = confirmed.filter(|confirmed| !is_far_future(time, *confirmed)) {
+            // A peer that is ten years behind has an unset clock, which refutes nothing.
+            let reached = if self.is_assumed && check_time(confirmed, expected).is_ok() {
+                confirmed
+            } else {
+                confirmed.max(expected)
+            };
+            // At least two clocks have not passed the upper median, so it confirms a jump back.
+            *self = Self::accepted(reached.min(reading), tick);
+            return;
+        }
+        let drift = elapsed / DRIFT_DIVISOR;
+        self.anchor = time.clamp(expected.minus(drift), expected.plus(drift));
+        inject_bug!(AccumulateClockSteps, self.anchor = time);
+        self.tick = tick;
+        let jump = Duration::from_micros(self.anchor.as_micros().abs_diff(reading.as_micros()));
+        let waited = self.checkpoint.waited.saturating_add(elapsed);
+        if jump <= STEP_MAX {
+            self.checkpoint = SteadyTimeCheckpoint {
+                time: reading,
+                waited: Duration::ZERO,
+            };
+        } else if waited >= jump.clamp(DAY, DAY * WAIT_DAYS_MAX) {
+            *self = Self::accepted(reading, tick);
         } else {
-            Self {
-                checkpoint: SteadyTimeCheckpoint { time, waited },
-                tick,
-            }
-        };
+            self.checkpoint = SteadyTimeCheckpoint { time, waited };
+        }
     }
 }
 
@@ -95,25 +122,63 @@ impl SteadyTime {
 mod tests {
     use super::*;
 
+    const START: WallTime = WallTime::from_millis(86_400_000_000);
+
     #[test]
-    fn jump_is_followed_only_after_confirmation_or_waiting() {
-        let start = WallTime::default().plus(DAY * 1000);
-        for (jump, support, days, is_followed) in [
-            (STEP_MAX, Support::Alone, 0, true),
-            (DAY / 24, Support::Alone, 0, false),
-            (DAY / 24, Support::Alone, 1, true),
-            (DAY * 365, Support::Alone, 6, false),
-            (DAY * 365, Support::Alone, 7, true),
-            (DAY * 365, Support::Disputed, 30, false),
-            (DAY * 365, Support::Confirmed, 0, true),
+    fn lone_node_follows_a_large_jump_only_after_waiting() {
+        for (jump, days, is_followed) in [
+            (STEP_MAX, 0, true),
+            (DAY / 24, 0, false),
+            (DAY / 24, 1, true),
+            (DAY * 365, 6, false),
+            (DAY * 365, 7, true),
         ] {
-            let real = start.plus(DAY * days);
+            let real = START.plus(DAY * days);
             for reading in [real.plus(jump), real.minus(jump)] {
-                let mut steady = SteadyTime::new(start, Tick::default());
-                steady.observe(reading, Tick::default().plus(DAY * days), support);
+                let mut steady = SteadyTime::new(START, Tick::default());
+                steady.observe(reading, Tick::default().plus(DAY * days), None);
                 let expected = if is_followed { reading } else { real };
-                assert_eq!(steady.checkpoint.time, expected, "{jump:?} {support:?} {days}");
+                assert_eq!(steady.checkpoint.time, expected, "{jump:?} {days}");
             }
+        }
+    }
+
+    #[test]
+    fn small_jumps_do_not_accumulate() {
+        for shift in [WallTime::plus, WallTime::minus] {
+            let mut steady = SteadyTime::new(START, Tick::default());
+            for steps in 1..10 {
+                steady.observe(shift(START, STEP_MAX * steps), Tick::default(), None);
+                assert_eq!(steady.checkpoint.time, shift(START, STEP_MAX));
+            }
+            steady.observe(START, Tick::default(), None);
+            assert_eq!(steady.checkpoint.time, START);
+        }
+    }
+
+    #[test]
+    fn peer_corrects_a_clock_that_was_fast_at_startup() {
+        let fast = START.plus(STEP_MAX);
+        let tick = Tick::default();
+        for mut steady in [SteadyTime::new(fast, tick), SteadyTime::accepted(START, tick)] {
+            steady.observe(fast, tick, None);
+            steady.observe(fast, tick, Some(START));
+            assert_eq!(steady.checkpoint.time, START);
+        }
+    }
+
+    #[test]
+    fn node_with_a_peer_moves_only_as_far_as_both_clocks() {
+        let real = START.plus(DAY * 30);
+        for (earlier, later, expected) in [
+            (real, real.plus(STEP_MAX), real),
+            (real.minus(DAY), real.plus(DAY), real),
+            (real.plus(DAY), real.plus(DAY * 2), real.plus(DAY)),
+            (real.minus(DAY * 2), real.minus(DAY), real.minus(DAY)),
+        ] {
+            let mut steady = SteadyTime::accepted(START, Tick::default());
+            steady.observe(later, Tick::default().plus(DAY * 30), Some(earlier));
+            assert_eq!(steady.checkpoint.time, expected);
         }
     }
 }

@@ -42,11 +42,6 @@ impl EntryBuilder<'_> {
         self.regions = regions.max(1) as u64;
     }
 
-    /// Keeps a slow clock from shortening the retention of new idempotency records.
-    pub fn retain_outcomes_from(&mut self, time: WallTime) {
-        self.outcomes_from = time;
-    }
-
     /// Combines transactions into one commit from `origin`, with timestamps starting at `hlc`.
     ///
     /// Stops early once the entry reaches its limit on bytes read from storage.
@@ -164,7 +159,7 @@ impl EntryBuilder<'_> {
         {
             let record = IdempotencyRecord {
                 fingerprint: keyed.fingerprint,
-                at: now.max(self.outcomes_from),
+                at: now,
                 outcome,
             };
             self.outcomes.insert(keyed.scope.clone(), record)?;

@@ -12,7 +12,9 @@ use crate::world::World;
 use crate::world::site::Site;
 
 /// Path prefixes of the activities that restart after storage failures.
-const RESTARTED_BY_STORAGE: [&str; 3] = ["partitions/partition/", "placements/engine/", "raft/group/"];
+const RESTARTED_BY_STORAGE: [&str; 2] = ["partitions/partition/", "raft/group/"];
+/// Parts of the errors that injected disk faults cause. No other error may stop an engine from starting.
+const DISK_FAULTS: [&str; 3] = ["disk full", "its outcome is unknown", "must be reopened"];
 
 /// Makes a random activity panic, if the node is serving.
 ///
@@ -62,7 +64,10 @@ pub fn check_failures(world: &World) {
         }
         for (path, error) in handles.workers.uninjected_crashes() {
             // The panic hook still reports panics in the exempt activities.
-            if !RESTARTED_BY_STORAGE.iter().any(|prefix| path.starts_with(prefix)) {
+            let is_start_on_faulty_disk =
+                path.starts_with("placements/engine/") && DISK_FAULTS.iter().any(|text| error.contains(text));
+            if !is_start_on_faulty_disk && !RESTARTED_BY_STORAGE.iter().any(|prefix| path.starts_with(prefix))
+            {
                 recorder.report_violation("actors", format!("{path} on {site} crashed: {error}"));
             }
         }

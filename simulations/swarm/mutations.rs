@@ -22,6 +22,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         | Mutation::ReportLostAsRemote
         | Mutation::CountListedShards
         | Mutation::SkipShardScrub => only(1, 1, &[Feature::LostStripe]),
+        Mutation::IgnoreDetectedLosses | Mutation::IgnoreRemoteLosses => only(1, 3, &[Feature::BitRot]),
         Mutation::DefaultToSingleParity => only(1, 3, &[Feature::ErasureCoding]),
         Mutation::IgnorePendingEncoding => only(1, 3, &[Feature::ExplicitScheme]),
         Mutation::PreferSpaceToRedundancy => only(1, 4, &[Feature::LongOutage]),
@@ -42,6 +43,7 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::RestoreCutByWallClock | Mutation::PruneByLocalClock => {
             only(1, 1, &[Feature::Backups, Feature::ClockJumps])
         }
+        Mutation::ReselectRestorePoint => only(1, 1, &[Feature::Backups, Feature::Crashes]),
         Mutation::ReuseDamagedBackupChunks => only(1, 1, &[Feature::Backups, Feature::BackupDamage]),
         Mutation::OpenUnrestoredPlacement => only(1, 1, &[Feature::PlacementBackups, Feature::FullRestore]),
         Mutation::OpenBeforeRestore => only(1, 1, &[Feature::Backups, Feature::FullRestore]),
@@ -60,14 +62,18 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::EmptyAdoptedDisks => only(1, 3, &[Feature::LoseMajority, Feature::ExplicitScheme]),
         Mutation::FullDiskRejectsDeletes => only(1, 1, &[Feature::FillDisks]),
         Mutation::FullDiskRejectsDrops => only(1, 1, &[Feature::FillDisks]),
+        Mutation::FullDiskKeepsLinkPaused => only(2, 1, &[Feature::FillDisks]),
         Mutation::AdviseRestoreForCorruptNode => only(1, 3, &[Feature::CorruptNodes]),
-        Mutation::FinalizeReportsEarly => only(2, 1, &[Feature::Upgrade]),
+        Mutation::FinalizeReportsEarly | Mutation::FinalizeIgnoresNewNode => only(2, 1, &[Feature::Upgrade]),
 
         // Placements.
         Mutation::DeleteUsedPlacement | Mutation::PinPlainKey => only(2, 1, &[Feature::Placements]),
         Mutation::CheckBindingsOnce => only(2, 1, &[Feature::RecreatePlacements]),
         Mutation::PauseOnlyGlobalEngine => only(2, 1, &[Feature::DrainRegions, Feature::Placements]),
         Mutation::KeepRegionDrained => only(2, 1, &[Feature::DrainRegions]),
+        Mutation::RejectAppliedListChange => {
+            only(3, 1, &[Feature::ChangePlacements, Feature::RecreatePlacements])
+        }
         Mutation::KeepObsoleteCopy
         | Mutation::RemoveMemberWithoutShipping
         | Mutation::IgnoreLateCancellation => only(2, 1, &[Feature::ChangePlacements]),

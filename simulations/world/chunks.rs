@@ -98,6 +98,10 @@ impl ChunkStore for SimChunks {
         self.memory.verify_some(after, bytes_max).await
     }
 
+    fn corruptions_detected(&self) -> u64 {
+        self.memory.corruptions_detected()
+    }
+
     fn usage(&self) -> ChunkUsage {
         self.memory.usage()
     }

@@ -15,6 +15,7 @@ use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::ChunkId;
 use parking_lot::Mutex;
 
+use super::detections::Detections;
 use super::liveness;
 use super::oracle::{Engine, Holdings, Replicas};
 use crate::evidence::Moment;
@@ -31,11 +32,12 @@ pub const DURABILITY: Definition = Definition {
 };
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of samples after which age no longer excuses a report. Three intervals between surveys.
-const HISTORY_MAX: usize = 90;
+/// Number of samples after which age no longer excuses a report. Covers the documented 30 seconds
+/// between two surveys, and both surveys.
+const HISTORY_MAX: usize = 30 + 2 * REACTION_SAMPLES;
 /// Number of samples within which a report must reflect the cluster's own actions. Covers a survey
 /// and two exchanges of reports between the nodes.
-const REACTION_SAMPLES: usize = 8;
+pub(super) const REACTION_SAMPLES: usize = 8;
 
 /// The true state of a needed chunk.
 #[derive(Clone, Copy)]
@@ -167,6 +169,7 @@ struct Honesty(Mutex<Histories>);
 #[derive(Default)]
 struct Histories {
     due: Moment,
+    detections: Detections,
     samples: BTreeMap<Engine, VecDeque<Sample>>,
 }
 
@@ -223,6 +226,9 @@ impl Activity for Honesty {
         }
         histories.due = world.now() + SAMPLE_INTERVAL;
         let holdings = histories.sample(world);
+        if let Err(detail) = histories.detections.check(context, world, &holdings) {
+            return context.violation(Property::Honesty, detail);
+        }
         for site in context
             .regions()
             .into_iter()

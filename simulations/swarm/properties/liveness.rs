@@ -23,9 +23,6 @@ const SKIPS_MAX: u32 = 14;
 const SKIP_MAX: Duration = Duration::from_secs(8 * 24 * 3600);
 /// Time that the workers get after the first skip. Each further skip adds as much.
 const WORK_TIME: Duration = Duration::from_secs(1);
-/// Longer than the default pack interval. The scan that directly follows a skip may achieve nothing,
-/// because the nodes briefly suspect each other.
-const LONG_WORK_TIME: Duration = Duration::from_secs(65);
 
 /// Applies `check` to every running engine of `regions`.
 fn check_engines(
@@ -179,6 +176,18 @@ fn check_no_garbage(_: &RegionConfig, holdings: &Holdings) -> Result<(), String>
     Ok(())
 }
 
+/// Returns the configured pause between the scans of packs.
+fn pack_interval(world: &World) -> Duration {
+    let configurations = world
+        .sites()
+        .into_iter()
+        .filter_map(|site| world.configuration(site));
+    configurations
+        .map(|cluster| cluster.storage.pack_interval)
+        .max()
+        .unwrap_or_default()
+}
+
 /// Lets grace periods and quarantines expire until `check` passes.
 pub async fn skip_until(
     context: &Context,
@@ -195,14 +204,13 @@ pub async fn skip_until(
         skips += 1;
         let skipped = SKIP_MAX.min(GRACE * 2_u32.pow(skips));
         context.world(move |world| world.skip(skipped)).await;
-        let is_long = skips == SKIPS_MAX / 2 || skips == SKIPS_MAX;
-        context
-            .sleep(if is_long {
-                LONG_WORK_TIME
-            } else {
-                WORK_TIME * skips
-            })
-            .await;
+        let mut work_time = WORK_TIME * skips;
+        // The nodes briefly suspect each other after a skip, and a scan deletes nothing while a
+        // member is suspected. The next scan follows one interval later.
+        if skips == SKIPS_MAX / 2 || skips == SKIPS_MAX {
+            work_time += context.world(|world| pack_interval(world)).await;
+        }
+        context.sleep(work_time).await;
     }
 }
 

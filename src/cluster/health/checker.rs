@@ -6,12 +6,14 @@ use std::sync::Arc;
 use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::health::{Condition, HealthInputs, RegionState, Severity};
+use atoll_core::model::ids::NodeId;
 use atoll_core::model::replication::ResyncProgress;
 use atoll_core::model::time::Tick;
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{ActivityStatus, Registry};
 use atoll_storage::{Database, NodeChunks};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::health::conditions::Conditions;
 use crate::health::durability::{DurabilityCache, DurabilityReport};
@@ -86,6 +88,11 @@ impl HealthChecker {
     /// Returns the redundancy of the region's data as of the latest surveys.
     pub fn durability_report(&self) -> DurabilityReport {
         DurabilityReport::new(self)
+    }
+
+    /// Returns the nodes that have detected a loss or have restarted after `start`.
+    pub fn losses_since(&self, start: Instant) -> Vec<NodeId> {
+        self.conditions.losses.nodes_since(self.identity.node, start)
     }
 
     /// Returns the conditions of this engine, including the findings of the latest survey.

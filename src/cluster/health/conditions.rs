@@ -6,10 +6,13 @@ use atoll_core::model::health::{Condition, Severity};
 use atoll_core::model::ids::BackupName;
 use parking_lot::Mutex;
 
+use crate::health::losses::DetectedLosses;
+
 /// The current conditions of one engine on this node. They are not stored, so each component
 /// reports its conditions again after a restart or a reload.
 #[derive(Default)]
 pub struct Conditions {
+    pub losses: DetectedLosses,
     reported: Mutex<BTreeMap<String, Condition>>,
     probes: Mutex<Vec<Probe>>,
     /// The backups that this node writes, and whether each has a current restore point.

@@ -169,7 +169,7 @@ impl DurabilityReport {
     fn add_engine(&mut self, placement: Option<PlacementName>, checker: &HealthChecker) {
         let view = checker.durability.view.lock().clone();
         match &view.survey {
-            Some(survey) => self.add_survey(placement, survey, &checker.groups.unreachable_nodes().suspected),
+            Some(survey) => self.add_survey(placement, survey, checker),
             None => self.raise(Subject::Rows, placement, DurabilityState::Unknown),
         }
         let mut conditions = checker.engine_conditions();
@@ -215,12 +215,14 @@ impl DurabilityReport {
         &mut self,
         placement: Option<PlacementName>,
         survey: &DatedSurvey,
-        down: &BTreeSet<NodeId>,
+        checker: &HealthChecker,
     ) {
         let age_ms = u64::try_from(survey.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.age_ms = self.age_ms.max(age_ms);
-        // A survey that counted the copies on a node that has failed since proves nothing.
-        let is_current = survey.result.nodes.is_disjoint(down);
+        // A survey that counted copies that have been lost since proves nothing.
+        let down = checker.groups.unreachable_nodes().suspected;
+        let is_current =
+            survey.result.nodes.is_disjoint(&down) && checker.losses_since(survey.started_at).is_empty();
         let best = if is_current {
             DurabilityState::Complete
         } else {

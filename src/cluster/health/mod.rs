@@ -11,6 +11,7 @@
 pub(crate) mod checker;
 mod conditions;
 mod durability;
+mod losses;
 mod monitor;
 pub mod overview;
 pub mod problems;
@@ -20,6 +21,7 @@ pub(crate) mod status;
 pub use checker::{HealthChecker, WORKER_FAILING};
 pub use conditions::Conditions;
 pub use durability::{DataDurability, DatedSurvey, DurabilityCache, DurabilityReport};
+pub use losses::DetectedLosses;
 pub use monitor::{HealthMonitor, HealthReport};
 pub use scrub::ScrubState;
 pub use status::{HealthView, PlacementStatus, RequestTotals, RequestTotalsFn, StatusReporter, StatusView};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use atoll_core::format::encode_pause;
 use atoll_core::format::keys::meta;
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::{LinkPause, LinkPauses};
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::time::check_time;
@@ -113,6 +114,7 @@ impl PauseTable {
         let mut set = WriteSet::new();
         // The logs for a paused link can fill the disk, and resuming the link releases them.
         set.mark_urgent();
+        inject_bug!(FullDiskKeepsLinkPaused, set = WriteSet::new());
         set.put(Family::Meta, &meta::paused_link(&region), &encode_pause(&pause));
         let written = self.database.submit(set, Durability::Synced);
         if let Some(peer) = self.peers.region(&region) {

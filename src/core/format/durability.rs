@@ -59,6 +59,8 @@ pub struct SurveyResult {
 pub struct NodeDurabilityReport {
     /// Time since the node started or reloaded its configuration.
     pub uptime: Duration,
+    /// Time since the node last detected the loss of a copy.
+    pub since_loss: Option<Duration>,
     pub conditions: Vec<Condition>,
     /// `None` unless the node writes the region's backups.
     pub intact_backups: Option<usize>,

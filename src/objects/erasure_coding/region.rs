@@ -397,10 +397,11 @@ impl PackRegion {
         let is_lost = cause == RetirementCause::Lost;
         let since = self.clock.latest_time();
         let retired = pack.with_state(PackState::Retired { since, is_lost });
-        Ok(self
-            .commit(PackChange::Put(retired.clone(), Vec::new()))
-            .await?
-            .then_some(retired))
+        let is_retired = self.commit(PackChange::Put(retired.clone(), Vec::new())).await?;
+        if is_retired && is_lost {
+            self.conditions.losses.record();
+        }
+        Ok(is_retired.then_some(retired))
     }
 
     pub(crate) async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RequestError> {

@@ -88,6 +88,7 @@ impl Repairer {
         let mut queue = BTreeSet::new();
         let mut by_redundancy = BTreeMap::new();
         let mut degraded = 0;
+        let mut has_missing = false;
         let mut after = None;
         while let Some(mut packs) = region.next_page(&mut after).await? {
             packs.retain(|pack| (pack.is_active() || pack.is_lost()) && region.is_custodian(pack.id));
@@ -95,6 +96,7 @@ impl Repairer {
                 .reader
                 .probe(packs.iter().flat_map(Pack::shards).copied().collect())
                 .await;
+            has_missing |= states.values().any(|state| *state == ShardState::Missing);
             for pack in &packs {
                 let Some(stripe) = &pack.stripe else {
                     queue.extend(pack.is_lost().then_some((Some(u8::MAX), pack.id)));
@@ -114,6 +116,10 @@ impl Repairer {
             }
         }
         let health = &mut region.stats.tally.lock().health;
+        // No store counts a file that has disappeared.
+        if has_missing && degraded > health.degraded {
+            region.conditions.losses.record();
+        }
         health.by_redundancy = by_redundancy;
         health.degraded = degraded;
         health.queued = queue.len() as u64;

@@ -23,6 +23,7 @@ const DISK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
     let region = &reader.region;
+    watch_losses(region);
     let interval = region.options.scrub_interval;
     let schedule = Schedule::every(interval).first_after(interval.min(region.options.pack_interval));
     supervisor.spawn_periodic(Spec::new("shard-scrubber"), schedule, Arc::clone(region), scrub);
@@ -36,6 +37,20 @@ pub(crate) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
         Arc::clone(region),
         reconcile_disks,
     );
+}
+
+/// Makes each corrupt copy and each failed disk invalidate the earlier surveys, whichever read finds it.
+fn watch_losses(region: &PackRegion) {
+    let losses = &region.conditions.losses;
+    let chunks = Arc::clone(&region.chunks);
+    losses.watch(move || chunks.stored().corruptions_detected());
+    let shards = Arc::clone(&region.shards);
+    losses.watch(move || shards.corruptions_detected());
+    let shards = Arc::clone(&region.shards);
+    losses.watch(move || {
+        let disks = shards.disks().into_iter();
+        disks.filter(|disk| disk.state == DiskState::Failed).count() as u64
+    });
 }
 
 /// Reads every shard. The store then reports the corrupt shards to the repairer's probes.
@@ -89,6 +104,7 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
     loop {
         let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
         if changes.has_lost_chunks {
+            region.conditions.losses.record();
             region.chunks.new_references.request_rescan();
         }
         if !changes.is_moving {

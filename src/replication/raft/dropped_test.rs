@@ -115,6 +115,9 @@ impl GroupMachine for StubEnvironment {
     }
 }
 
+/// The leader from which the stub reports a divergence.
+const DIVERGED_LEADER: &str = "n3";
+
 impl VotePolicy for StubEnvironment {
     fn is_recovered(&self, _: GroupId) -> bool {
         true
@@ -128,8 +131,8 @@ impl VotePolicy for StubEnvironment {
 
     fn on_diverged(&self, _: GroupId, _: StoredVote) {}
 
-    fn awaits_replacement(&self, _: GroupId, _: StoredVote) -> bool {
-        false
+    fn awaits_replacement(&self, _: GroupId, leader: StoredVote) -> bool {
+        leader.leader == node(DIVERGED_LEADER)
     }
 
     fn on_group_start(&self, _: GroupId, _: Option<LeaderEpoch>) {}
@@ -218,6 +221,22 @@ async fn canceled_vote_request_leaves_no_pending_vote() {
     let request = Box::pin(request_vote(&group, 7, (3, 9))).now_or_never();
     assert!(request.is_none(), "the vote should still be waiting for the disk");
     assert_eq!(policy.pending_votes.load(Ordering::SeqCst), 0);
+    assert!(group.stop().await);
+}
+
+#[tokio::test]
+async fn replica_that_awaits_its_replacement_rejects_a_matching_log() {
+    let machine = Machine::in_memory(&MemoryStore::new());
+    let group = start(&machine).await;
+    for (leader, is_accepted) in [("n1", true), (DIVERGED_LEADER, false)] {
+        let vote = StoredVote {
+            term: Term(3),
+            leader: node(leader),
+            is_committed: true,
+        };
+        let checked = group.check_leader(vote, std::iter::empty(), &[]).await;
+        assert_eq!(checked.is_ok(), is_accepted, "{leader}");
+    }
     assert!(group.stop().await);
 }
 

@@ -174,6 +174,9 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Returns the current space usage. Takes only microseconds.
     fn usage(&self) -> ChunkUsage;
 
+    /// Counts the times that a chunk that was presumed intact has been found corrupt. Does not block.
+    fn corruptions_detected(&self) -> u64;
+
     /// Returns whether a disk operation has been in flight for so long that clients time out.
     fn is_stalled(&self) -> bool {
         self.time_until_stall() == Some(Duration::ZERO)

@@ -96,4 +96,7 @@ pub trait ShardStore: Send + Sync + 'static {
 
     /// Returns the node's disks as of their last check. Does not block.
     fn disks(&self) -> Vec<DiskReport>;
+
+    /// Counts the times that a shard that was presumed intact has been found corrupt. Does not block.
+    fn corruptions_detected(&self) -> u64;
 }

@@ -195,6 +195,7 @@ async fn corruption_is_detected_and_repaired_by_put(harness: &mut dyn ChunkStore
         chunks.put(bad.clone().into()).await.unwrap(),
     ];
     for is_read in [true, false] {
+        let detected = chunks.corruptions_detected();
         harness.corrupt(&ids[1]);
         if is_read {
             let error = chunks.get(ids[1]).await.unwrap_err();
@@ -205,6 +206,8 @@ async fn corruption_is_detected_and_repaired_by_put(harness: &mut dyn ChunkStore
         } else {
             assert_eq!(chunks.verify_some(None, u64::MAX).await.unwrap().ids, [ids[1]]);
         }
+        chunks.get(ids[1]).await.unwrap_err();
+        assert_eq!(chunks.corruptions_detected(), detected + 1);
         assert_eq!(chunks.has(&ids).await.unwrap(), [true, false]);
         chunks.put(bad.clone().into()).await.unwrap();
         assert_eq!(chunks.has(&ids).await.unwrap(), [true, true]);

@@ -42,6 +42,7 @@ struct Stored {
 struct State {
     chunks: BTreeMap<ChunkId, Stored>,
     put_error: Option<StoreError>,
+    corruptions_detected: u64,
 }
 
 impl State {
@@ -58,6 +59,7 @@ impl State {
         if stored.corruption == Corruption::None {
             return Ok(Some(stored.bytes.clone()));
         }
+        self.corruptions_detected += u64::from(stored.corruption == Corruption::Undetected);
         stored.corruption = Corruption::Detected;
         let detail = "injected fault".to_owned();
         Err(ChunkError::Corrupt { id, detail })
@@ -90,6 +92,12 @@ impl ChunkMemory {
     /// Makes all puts fail with `error`. Pass `None` to clear the fault.
     pub fn set_put_error(&self, error: Option<StoreError>) {
         self.0.lock().put_error = error;
+    }
+
+    /// Returns the number of injected corruptions that reads have detected.
+    #[must_use]
+    pub fn corruptions_detected(&self) -> u64 {
+        self.0.lock().corruptions_detected
     }
 
     /// Returns the IDs of all stored chunks in ascending order.
@@ -284,6 +292,10 @@ impl ChunkStore for MemoryChunks {
             }
         }
         Ok(ChunkPage { ids, next })
+    }
+
+    fn corruptions_detected(&self) -> u64 {
+        self.memory.corruptions_detected()
     }
 
     fn usage(&self) -> ChunkUsage {

@@ -563,6 +563,10 @@ impl ChunkStore for FileChunks {
         self.read(move |reader| reader.verify(after, bytes_max)).await
     }
 
+    fn corruptions_detected(&self) -> u64 {
+        self.reader.corruptions_detected()
+    }
+
     fn usage(&self) -> ChunkUsage {
         let segments = self.index.segments();
         let mut usage = ChunkUsage::default();

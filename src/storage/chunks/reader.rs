@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use atoll_core::format::{ChunkLocation, SegmentNumber};
 use atoll_core::model::limits;
@@ -24,6 +25,7 @@ pub(super) struct SegmentReader {
     index: Arc<Index>,
     /// Segment and offset of each record found to be corrupt.
     corrupt: Mutex<BTreeSet<(SegmentNumber, u64)>>,
+    corruptions_detected: AtomicU64,
 }
 
 impl SegmentReader {
@@ -31,11 +33,16 @@ impl SegmentReader {
         Self {
             index,
             corrupt: Mutex::default(),
+            corruptions_detected: AtomicU64::new(0),
         }
     }
 
     pub(super) fn index(&self) -> &Index {
         &self.index
+    }
+
+    pub(super) fn corruptions_detected(&self) -> u64 {
+        self.corruptions_detected.load(Ordering::Relaxed)
     }
 
     /// Returns whether the record at `location` is known to be corrupt or lost.
@@ -139,7 +146,9 @@ impl SegmentReader {
         let mut corrupt = self.corrupt.lock();
         // The chunks of a lost segment are intact again if its disk returns.
         if path.is_some() && corrupt.len() < limits::CORRUPT_CHUNKS_MAX {
-            corrupt.insert((location.segment, location.offset));
+            let is_new = corrupt.insert((location.segment, location.offset));
+            self.corruptions_detected
+                .fetch_add(u64::from(is_new), Ordering::Relaxed);
         }
         let file = path.unwrap_or_else(|| segment::path(&PathBuf::new(), location.segment));
         ChunkError::Corrupt {

@@ -37,7 +37,7 @@ use atoll_runtime::env::store::{
     DiskSpace, Durability, Family, ReserveShare, Store, StoreError, StoreView, Update, Visit, WriteSet,
 };
 use bytes::Bytes;
-use rocksdb::{CompactOptions, DB, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{CompactOptions, DB, ReadOptions, WriteBatch};
 
 use super::disk_reserve::DiskReserve;
 use super::torn_tail;
@@ -95,6 +95,7 @@ pub struct RocksStore {
     needs_reopen: AtomicBool,
     /// Whether there are range deletions whose space has not been reclaimed.
     has_trimmed: AtomicBool,
+    pacer: stalls::WritePacer,
     deletions: Deletions,
     /// Time of the last reopen attempt. The lock is held during an attempt.
     reopening: Mutex<Option<Instant>>,
@@ -150,6 +151,7 @@ impl RocksStore {
             engine: RwLock::new(Some(Arc::new(engine))),
             needs_reopen: AtomicBool::new(false),
             has_trimmed: AtomicBool::new(true), // A previous run may have trimmed.
+            pacer: stalls::WritePacer::default(),
             deletions: Deletions::default(),
             reopening: Mutex::new(None),
             generation: AtomicU64::new(1),
@@ -407,17 +409,11 @@ impl Store for RocksStore {
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
         self.reserve.admit(sets)?;
-        let mut options = WriteOptions::default();
-        options.set_sync(durability == Durability::Synced);
-        options.set_no_slowdown(true);
         let written = loop {
             self.recover()?;
             let db = self.engine()?;
-            let batch = self.batch(&db, sets);
-            let bytes = batch.size_in_bytes();
-            match db.write_opt(batch, &options) {
-                Err(error) if errors::is_stall(&error) => stalls::pause(&db, bytes),
-                written => break written,
+            if let Some(written) = self.pacer.try_write(&db, durability, || self.batch(&db, sets)) {
+                break written;
             }
         };
         written.map_err(|error| {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -25,6 +25,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub struct MemoryShards {
     shards: Mutex<BTreeMap<ShardId, (Option<Bytes>, ShardState)>>,
     descriptions: Mutex<BTreeMap<ShardId, PackDescription>>,
+    corruptions_detected: AtomicU64,
     is_full: AtomicBool,
     /// Whether a full disk still accepts the shards of new stripes.
     has_reserve: AtomicBool,
@@ -192,6 +193,9 @@ impl ShardStore for MemoryShards {
         let mut shards = self.shards.lock();
         let (bytes, state) = shards.get_mut(&id).ok_or(ShardError::Missing(id))?;
         let Some(bytes) = bytes.as_ref().filter(|bytes| range.end as usize <= bytes.len()) else {
+            let is_new = *state != ShardState::Corrupt;
+            self.corruptions_detected
+                .fetch_add(u64::from(is_new), Ordering::Relaxed);
             *state = ShardState::Corrupt;
             let detail = "injected fault".to_owned();
             return Err(ShardError::Corrupt { id, detail });
@@ -223,6 +227,10 @@ impl ShardStore for MemoryShards {
 
     async fn relocate(&self, _: ShardId, _: Tier, _: Option<u32>) -> Result<(), ShardError> {
         Ok(())
+    }
+
+    fn corruptions_detected(&self) -> u64 {
+        self.corruptions_detected.load(Ordering::Relaxed)
     }
 
     fn disks(&self) -> Vec<DiskReport> {

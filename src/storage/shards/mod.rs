@@ -69,6 +69,7 @@ struct Files {
     cipher: Option<Arc<Cipher>>,
     /// Shards with a block that failed verification.
     corrupt: Mutex<BTreeSet<ShardId>>,
+    corruptions_detected: AtomicU64,
     /// Size of the shards that were written before encryption was enabled.
     unencrypted_bytes: AtomicU64,
     /// Serializes the writes and removals of the shards whose IDs hash to each lock.
@@ -202,7 +203,9 @@ impl Files {
         read_blocks(&file, id, range, self.cipher_of(&location)).map_err(|error| {
             let mut corrupt = self.corrupt.lock();
             if corrupt.len() < limits::CORRUPT_CHUNKS_MAX {
-                corrupt.insert(id);
+                let is_new = corrupt.insert(id);
+                self.corruptions_detected
+                    .fetch_add(u64::from(is_new), Ordering::Relaxed);
             }
             let detail = format!("{}: {error}", self.path(&location, id).display());
             ShardError::Corrupt { id, detail }
@@ -404,6 +407,7 @@ impl FileShards {
             disks,
             cipher,
             corrupt: Mutex::default(),
+            corruptions_detected: AtomicU64::new(0),
             unencrypted_bytes: AtomicU64::new(0),
             locks: std::array::from_fn(|_| Mutex::new(())),
         };
@@ -553,6 +557,10 @@ impl ShardStore for FileShards {
 
     async fn relocate(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), ShardError> {
         self.run(move |files| files.relocate(id, tier, len)).await
+    }
+
+    fn corruptions_detected(&self) -> u64 {
+        self.files.corruptions_detected.load(Ordering::Relaxed)
     }
 
     fn disks(&self) -> Vec<DiskReport> {

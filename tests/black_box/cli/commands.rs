@@ -116,7 +116,7 @@ async fn commands_return_expected_output_and_exit_codes() {
     wait_until("status shows the pause", async || {
         let output = at_us(&["status"]);
         check(
-            output.stdout.contains("paused") && output.stdout.contains("ap-south"),
+            output.code == Some(0) && output.stdout.contains("paused") && output.stdout.contains("ap-south"),
             &output.stdout,
         )
     })

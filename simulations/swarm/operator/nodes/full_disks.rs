@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::RegionId;
 use atoll_runtime::env::store::ReserveShare;
 use axum::http::Method;
@@ -12,6 +13,7 @@ use super::{Claim, PAUSE, in_region, machines, members};
 use crate::swarm::operator::configuration;
 use crate::swarm::workloads::packing::content;
 use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Property};
+use crate::world::World;
 use crate::world::site::Site;
 use crate::world::volume::VolumeCondition;
 
@@ -109,8 +111,32 @@ async fn fill(context: &Context, region: RegionId) -> Result<(), String> {
     result.map_err(|error| format!("while {region} is {condition:?}: {error}"))
 }
 
+fn running_copies(world: &World, site: Site) -> Vec<CopyId> {
+    let engines = world.placement_engines(site);
+    engines.iter().map(|engine| engine.copy).collect()
+}
+
+/// Checks that a node runs the `copies` that its region still has. Only a new copy needs free space.
+fn check_engines(world: &World, site: Site, copies: &[CopyId]) -> Result<(), String> {
+    let handles = world
+        .handles(site)
+        .ok_or_else(|| format!("{site} is not serving"))?;
+    let running = running_copies(world, site);
+    for placement in handles.peers.list().placements() {
+        if let Some(copy) = placement.copy_in(&site.region)
+            && placement.is_linked(&site.region)
+            && copies.contains(&copy)
+            && !running.contains(&copy)
+        {
+            return Err(format!("the engine of {copy} does not restart on {site}"));
+        }
+    }
+    Ok(())
+}
+
 async fn free_space(context: &Context, site: Site) -> Result<(), String> {
     let region = site.region;
+    let copies = context.world(move |world| running_copies(world, site)).await;
     if context.rng().percent(RESTART_PERCENT) {
         machines::stop(context, site).await?;
         machines::start(context, site).await?;
@@ -120,6 +146,11 @@ async fn free_space(context: &Context, site: Site) -> Result<(), String> {
         configuration::edit(context, |_| {}).await;
         configuration::reload(context, site).await?;
     }
+    let has_engines = || {
+        let copies = copies.clone();
+        context.world(move |world| check_engines(world, site, &copies))
+    };
+    context.eventually(has_engines).await?;
     let peer = context.regions().into_iter().find(|peer| *peer != region);
     if let Some(peer) = peer {
         let reply = context

@@ -22,6 +22,8 @@ const RETRY_PERIOD: Duration = Duration::from_secs(30);
 /// Time for which a command waits for a backlog from other regions that does not shrink. Continuous
 /// uploads in those regions keep the backlog from ever reaching zero.
 const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Age above which a report is displayed with its age. A status request waits less for a new survey.
+const FRESH_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Arguments of `node check`.
 #[derive(Debug, Args)]
@@ -216,6 +218,13 @@ pub(crate) fn describe(region: &str, report: &RedundancyReport) -> String {
         "region {region}: {headline} ({})",
         kinds.collect::<Vec<_>>().join(", ")
     )];
+    let age = Duration::from_millis(report.age_ms);
+    if age > FRESH_AGE_MAX {
+        let age = text::milliseconds(age.as_secs_f64() * 1000.0);
+        lines.push(format!(
+            "surveyed {age} ago; `atoll node check` performs a new survey"
+        ));
+    }
     lines.extend(remaining_work(report));
     for problems in report.problems.chunk_by(|a, b| a.remedy == b.remedy) {
         lines.extend(problems.iter().map(|problem| problem.summary.clone()));

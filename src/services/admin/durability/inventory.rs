@@ -23,7 +23,7 @@ use atoll_runtime::env::store::{Store, StoreError};
 use atoll_storage::{Database, NodeChunks, needed_after, rows_needing};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::admin::encryption::{EncryptionAdmin, RewrapMode};
 
@@ -109,6 +109,7 @@ impl Inventory {
         let cache = &self.health_checker.durability;
         NodeDurabilityReport {
             uptime: cache.created_at.elapsed(),
+            since_loss: self.conditions.losses.poll_local().map(|at| at.elapsed()),
             conditions: self.conditions.all(),
             intact_backups: self.conditions.intact_backups(),
             survey: cache
@@ -206,8 +207,15 @@ impl Inventory {
         }
     }
 
+    /// Fetches the report of a node, and records its latest loss.
     pub(super) async fn report(&self, node: NodeId) -> Option<NodeDurabilityReport> {
-        self.call(node, calls::GetDurabilityReport).await
+        let sent_at = Instant::now();
+        let report = self.call(node, calls::GetDurabilityReport).await?;
+        // A node may have restarted with empty or restored disks.
+        if let Some(at) = sent_at.checked_sub(report.since_loss.unwrap_or(report.uptime)) {
+            self.conditions.losses.record_remote(node, at);
+        }
+        Some(report)
     }
 
     /// Returns whether a test on a node has failed. A node of release 1.0.0 has no tests.

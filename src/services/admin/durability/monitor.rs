@@ -2,6 +2,7 @@
 //! surveys the region, and the other nodes copy the latest result.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +15,9 @@ use atoll_core::model::ids::NodeId;
 use atoll_runtime::supervision::{
     Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::admin::durability::surveyor::DurabilitySurveyor;
+use crate::admin::durability::surveyor::{DurabilitySurveyor, REFRESH_CHUNKS_MAX};
 
 /// Interval at which nodes exchange their reports, and between surveys while copies are missing.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,6 +27,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_THROTTLE: Throttle = Throttle::new(19);
 /// Limits surveys to a third of that time while copies are missing.
 const REPAIR_THROTTLE: Throttle = Throttle::new(2);
+/// Bound on the error with which nodes date each other's losses and surveys. A survey that follows a
+/// loss more closely is repeated, because the nodes may disagree on the order.
+const DATING_ERROR_MAX: Duration = Duration::from_secs(1);
 /// Difference in uptime below which two nodes count as started together.
 const START_WINDOW: Duration = Duration::from_secs(10);
 
@@ -103,6 +107,14 @@ impl DurabilityMonitor {
         (responding, shortest)
     }
 
+    /// Keeps receiving the losses of other nodes during a long survey.
+    async fn keep_exchanging(&self) -> Infallible {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            self.exchange().await;
+        }
+    }
+
     fn current_disk_problems(&self) -> Vec<(NodeId, Condition)> {
         let inventory = &self.surveyor.inventory;
         let mut conditions = inventory.cache().view.lock().conditions.clone();
@@ -120,7 +132,13 @@ impl DurabilityMonitor {
         };
         let findings = &survey.result.findings;
         let is_idle = |tally: &Tally| tally.state() == DurabilityState::Complete && tally.rebuilding == 0;
-        let is_complete = survey.result.nodes.is_subset(&self.surveyor.inventory.staying())
+        let inventory = &self.surveyor.inventory;
+        let earliest_start = survey
+            .started_at
+            .checked_sub(DATING_ERROR_MAX)
+            .unwrap_or(survey.started_at);
+        let is_complete = survey.result.nodes.is_subset(&inventory.staying())
+            && inventory.health_checker.losses_since(earliest_start).is_empty()
             && !findings.has_lost_quorum
             && findings.tallies.values().all(is_idle);
         let due = if is_complete {
@@ -147,7 +165,16 @@ impl Worker for DurabilityMonitor {
             && (has_changed || self.is_due(shortest_uptime))
         {
             let started = Instant::now();
-            self.surveyor.survey(None).await.map_err(external)?;
+            let (result, _) = tokio::select! {
+                biased;
+                surveyed = self.surveyor.survey(None) => surveyed.map_err(external)?,
+                never = Box::pin(self.keep_exchanging()) => match never {},
+            };
+            // The survey of a small region is slow only if it waits, which needs no throttling.
+            let total: u64 = result.findings.tallies.values().map(|tally| tally.total).sum();
+            if total <= REFRESH_CHUNKS_MAX {
+                self.pause_max = IDLE_INTERVAL;
+            }
             self.surveyed = members;
             self.disk_problems = disk_problems;
             let idle_pause = IDLE_THROTTLE

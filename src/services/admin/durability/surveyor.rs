@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_cluster::health::DatedSurvey;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::rpc::calls::VerifyStored;
 use atoll_cluster::state::{Counterparts, GroupTable, NodeIdentity, PeerRegions};
 use atoll_core::format::SurveyResult;
@@ -34,7 +35,9 @@ use crate::admin::durability::inventory::Inventory;
 /// Time for which a status request waits for a new survey before it returns the previous result.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of chunks above which a status request starts no survey, because it would time out.
-const REFRESH_CHUNKS_MAX: u64 = 50_000;
+pub(super) const REFRESH_CHUNKS_MAX: u64 = 50_000;
+/// Number of times that a check starts over because a copy was lost while the check ran.
+const CHECK_RESTARTS_MAX: u32 = 2;
 /// Maximum wait for the failure detector, which normally takes about a second.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const DETECTION_INTERVAL: Duration = Duration::from_millis(300);
@@ -61,10 +64,14 @@ impl DurabilitySurveyor {
     pub fn survey(&self, check: Option<Check>) -> BoxFuture<'_, Surveyed> {
         let survey = async move {
             let mut excluded = BTreeSet::new();
+            let mut restarts = 0;
             loop {
                 if let Some(reason) = self.groups.expelled() {
                     return Err(RequestError::unavailable(reason));
                 }
+                // Dates the losses that precede this survey.
+                let conditions = &self.inventory.conditions;
+                conditions.losses.poll_local();
                 let started_at = Instant::now();
                 match Census::run(&self.inventory, &self.chunk_replicator, &excluded, check.clone()).await {
                     Ok((result, mut reasons)) => {
@@ -80,6 +87,13 @@ impl DurabilitySurveyor {
                             let shipped = Box::pin(self.departure_survey.check_shipped()).await;
                             reasons = shipped.err().iter().map(ToString::to_string).collect();
                         }
+                        if let Some(check) = check.as_ref().filter(|_| reasons.is_empty()) {
+                            reasons = Box::pin(self.later_losses(check, &result, started_at)).await;
+                            if !reasons.is_empty() && restarts < CHECK_RESTARTS_MAX {
+                                restarts += 1;
+                                continue;
+                            }
+                        }
                         return Ok((result, reasons));
                     }
                     Err(CensusError::NodeFailed(node)) => excluded.insert(node),
@@ -88,6 +102,24 @@ impl DurabilitySurveyor {
             }
         };
         survey.boxed()
+    }
+
+    /// Describes the nodes on which a check relies, and which may have lost copies since `start`.
+    async fn later_losses(&self, check: &Check, result: &SurveyResult, start: Instant) -> Vec<String> {
+        let inventory = &self.inventory;
+        let mut relied_on = result.nodes.clone();
+        relied_on.retain(|node| check.intent_for(*node).is_none() && inventory.is_supported_by(*node));
+        let reports = broadcast(relied_on, |node| inventory.report(node)).all().await;
+        let affected = inventory.health_checker.losses_since(start);
+        let mut reasons = Vec::new();
+        for (node, report) in reports {
+            if report.is_none() || affected.contains(&node) {
+                reasons.push(format!(
+                    "{node} failed, restarted or lost a copy during the check"
+                ));
+            }
+        }
+        reasons
     }
 
     /// Returns whether a check targets the region's only node, and there are enough other regions to
@@ -144,8 +176,9 @@ impl DurabilitySurveyor {
 
     /// Returns whether the latest surveys cover the current members, and found no data to rebuild.
     pub fn is_rebuilt(&self) -> bool {
-        let is_complete = |DatedSurvey { result, .. }: DatedSurvey| {
+        let is_complete = |DatedSurvey { result, started_at }: DatedSurvey| {
             result.nodes == self.inventory.reachable()
+                && self.inventory.health_checker.losses_since(started_at).is_empty()
                 && result.staying == self.inventory.staying()
                 && result
                     .findings

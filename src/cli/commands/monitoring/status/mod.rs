@@ -10,17 +10,21 @@ use std::time::Duration;
 use atoll_client::admin::status::NodeStatus;
 use clap::Args;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use self::redundancy::RedundancyByRegion;
 use crate::client::WithRawJson;
 use crate::client_command::Context;
 use crate::endpoints::SurveyArgs;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::progress::{PollPace, Poller};
 use crate::survey::{self, NodeQueryResult, SurveyTarget};
 use crate::text;
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum wait for a region to repeat its survey after a node has started or failed.
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
@@ -34,7 +38,7 @@ Each node has one row per peer region, with the link state, round-trip time, lag
 
 For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. If an unreachable or lagging region blocks purging, further lines name it and the tombstones that are waiting.
 
-The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, if a redundancy query fails or returns an unrecognized state, or if no node responds.")]
+The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, if the redundancy of a responding region is unknown or unrecognized, or if no node responds.")]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -52,7 +56,7 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Comma
     if args.watch {
         return watch(&nodes, context).await;
     }
-    let (reports, redundancy) = fetch_reports(&nodes).await;
+    let (reports, redundancy) = fetch_known_reports(&nodes).await;
     if context.connection.json {
         context.output.json(&as_json(&reports, &redundancy))?;
     } else {
@@ -76,6 +80,10 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Comma
     }
     if redundancy.has_failed_query() {
         note("the redundancy of a region could not be queried: try again, or use one of its nodes");
+        return Ok(CommandOutcome::Negative);
+    }
+    if redundancy.has_unknown_state() {
+        note("the redundancy of a region is not known yet: try again before you stop any node");
         return Ok(CommandOutcome::Negative);
     }
     let has_response = reports.iter().any(|report| report.result.is_ok());
@@ -175,6 +183,19 @@ fn redraw(table: &str, context: &mut Context) -> Result<(), CliError> {
             .raw_line(&format!("{line}{CLEAR_TO_END_OF_LINE}"))?;
     }
     context.output.bytes(CLEAR_BELOW.as_bytes())
+}
+
+/// Repeats the queries for up to [`UNKNOWN_TIMEOUT`] while the redundancy of a region is unknown.
+async fn fetch_known_reports(nodes: &[SurveyTarget]) -> (Vec<NodeReport>, RedundancyByRegion) {
+    let deadline = Instant::now() + UNKNOWN_TIMEOUT;
+    let mut poller = Poller::new(PollPace::Slow);
+    loop {
+        let (reports, redundancy) = fetch_reports(nodes).await;
+        if !redundancy.has_unknown_state() || Instant::now() >= deadline {
+            return (reports, redundancy);
+        }
+        poller.pause().await;
+    }
 }
 
 async fn fetch_reports(nodes: &[SurveyTarget]) -> (Vec<NodeReport>, RedundancyByRegion) {

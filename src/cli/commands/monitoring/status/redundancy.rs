@@ -40,7 +40,7 @@ impl RedundancyByRegion {
             let mut last = None;
             for client in clients {
                 match fetch_region(&client).await {
-                    Ok(found) if found.durability.state != RedundancyState::Unknown => {
+                    Ok(found) if !is_unknown(&found) => {
                         return Some((region, Ok(found)));
                     }
                     Err(error) if durability::is_unsupported(&error) => {}
@@ -59,6 +59,11 @@ impl RedundancyByRegion {
     /// Returns whether a region responded to the status query but not to the redundancy query.
     pub(super) fn has_failed_query(&self) -> bool {
         self.0.values().any(Result::is_err)
+    }
+
+    /// Returns whether a region has no valid survey of some of its data.
+    pub(super) fn has_unknown_state(&self) -> bool {
+        self.0.values().flatten().any(is_unknown)
     }
 
     /// Returns whether data is lost, or object data is on no reachable node.
@@ -112,6 +117,15 @@ impl RedundancyByRegion {
             format!("\n\n{}", lines.join("\n"))
         }
     }
+}
+
+fn is_unknown(region: &RegionDurability) -> bool {
+    let report = &region.durability;
+    report.state == RedundancyState::Unknown
+        || report
+            .data
+            .iter()
+            .any(|data| data.state == RedundancyState::Unknown)
 }
 
 fn is_unreadable(data: &DataRedundancy) -> bool {
@@ -168,6 +182,23 @@ mod tests {
         let error = ClientError::Setup("setup failed".to_owned());
         regions.0.insert("eu".to_owned(), Err(error));
         assert!(regions.has_failed_query());
+    }
+
+    #[test]
+    fn unknown_state_is_not_hidden_by_a_worse_state() {
+        assert!(!redundancy("at_risk", "reduced").has_unknown_state());
+        assert!(redundancy("unknown", "unknown").has_unknown_state());
+        assert!(redundancy("at_risk", "unknown").has_unknown_state());
+    }
+
+    #[test]
+    fn earlier_survey_is_shown_with_its_age() {
+        let mut regions = redundancy("complete", "complete");
+        assert!(!regions.render().contains("surveyed"));
+        for region in regions.0.values_mut().flatten() {
+            region.durability.age_ms = 245_000;
+        }
+        assert!(regions.render().contains("surveyed 4 min 05 s ago"));
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
 
         // Backups.
         Mutation::ErasureIgnoresBackups => only(1, 1, &[Feature::EraseBeforeBackup]),
+        Mutation::BudgetIgnoresBackups => only(1, 1, &[Feature::Backups]),
+        Mutation::TrustBackupRoundTime => only(2, 1, &[Feature::Backups]),
         Mutation::OverwriteBackupManifest => only(1, 1, &[Feature::Backups, Feature::ExternalFaults]),
         Mutation::RestoreTrustsMetadata => only(1, 1, &[Feature::RestoreLostObjects]),
         Mutation::RestoreCutByWallClock | Mutation::PruneByLocalClock => {
@@ -92,7 +94,10 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::ErasureSkipsChunks | Mutation::ErasureSkipsCompaction => only(1, 1, &[Feature::Erasures]),
         Mutation::ErasureSkipsLogs | Mutation::EraseLaterWrites => only(2, 1, &[Feature::Erasures]),
         Mutation::KeepDroppedRows | Mutation::ReadDroppedGeneration => only(1, 1, &[Feature::Drops]),
-        Mutation::CheckEmptyOnce | Mutation::DeleteBucketBeforeCheck => only(2, 1, &[Feature::Drops]),
+        Mutation::MarkBucketOnlyAfterFinalize => only(2, 1, &[Feature::Drops, Feature::Upgrade]),
+        Mutation::CheckEmptyOnce | Mutation::KeepBucketMark | Mutation::DeleteBucketBeforeCheck => {
+            only(2, 1, &[Feature::Drops])
+        }
         Mutation::ExpireByLocalClock => only(1, 1, &[Feature::Lifecycle, Feature::ClockJumps]),
         Mutation::NoncurrentSinceCreation => only(1, 1, &[Feature::Lifecycle]),
         Mutation::PurgeByLocalClock => only(1, 1, &[Feature::Ttls, Feature::ClockJumps]),

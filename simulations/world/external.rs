@@ -103,6 +103,7 @@ pub(super) enum Failure {
     TimedOut,
     BadSignature,
     PreconditionFailed,
+    Full,
 }
 
 struct State {
@@ -116,6 +117,8 @@ struct State {
     in_flight: Vec<(Moment, Update)>,
     /// The delay of the next write to each path.
     stalls: BTreeMap<String, Duration>,
+    /// A prefix whose files must not exceed a total size.
+    capacity: Option<(String, usize)>,
     changes: Vec<Change>,
 }
 
@@ -186,6 +189,10 @@ impl State {
             return Err(Failure::PreconditionFailed);
         }
         let kind = if let Some(bytes) = bytes {
+            if !self.has_room(&path, bytes.len()) {
+                self.recorder.reached("external store was full");
+                return Err(Failure::Full);
+            }
             let file = File {
                 bytes,
                 e_tag: self.changes.len().to_string(),
@@ -211,6 +218,18 @@ impl State {
         Ok(())
     }
 
+    fn size(&self, prefix: &str) -> usize {
+        let files = self.files.iter().filter(|(path, _)| path.starts_with(prefix));
+        files.map(|(_, file)| file.bytes.len()).sum()
+    }
+
+    /// Returns whether a file fits next to its previous version, as an atomic replacement requires.
+    fn has_room(&self, path: &str, bytes: usize) -> bool {
+        self.capacity.as_ref().is_none_or(|(prefix, capacity)| {
+            !path.starts_with(prefix.as_str()) || self.size(prefix) + bytes <= *capacity
+        })
+    }
+
     fn with_flipped_bit(&self, bytes: &[u8]) -> Bytes {
         let mut flipped = bytes.to_vec();
         if !bytes.is_empty() {
@@ -234,6 +253,7 @@ impl ExternalStore {
             outages: Vec::new(),
             in_flight: Vec::new(),
             stalls: BTreeMap::new(),
+            capacity: None,
             changes: Vec::new(),
         })))
     }
@@ -281,6 +301,19 @@ impl ExternalStore {
             .recorder
             .event(format_args!("external store: outage of {prefix:?} ends"));
         state.outages.retain(|other| other != prefix);
+    }
+
+    /// Leaves only `free_bytes` for the paths with a prefix, until [`Self::add_space`].
+    pub fn fill(&self, prefix: &str, free_bytes: usize) {
+        let mut state = self.state();
+        state.recorder.event(format_args!(
+            "external store: {prefix:?} has {free_bytes} free bytes"
+        ));
+        state.capacity = Some((prefix.to_owned(), state.size(prefix) + free_bytes));
+    }
+
+    pub fn add_space(&self) {
+        self.state().capacity = None;
     }
 
     /// Delays the next write to a file. Its sender times out.

@@ -140,7 +140,9 @@ impl Coordinator {
         let settings_store = component!(SettingsStore: node.{clock, database, namespaces}, handles, replicas);
         let confirmations = component!(Confirmations:
             node.{identity, clock, peers, groups, partitions}, handles, raft, regions, replicas, sessions);
-        let buckets = component!(Buckets: node.{namespaces}, regions, settings_store, confirmations);
+        let unchecked = Arc::default();
+        let buckets = component!(Buckets:
+            node.{namespaces}, regions, settings_store, confirmations, unchecked);
         let handovers = component!(Handovers:
             node.{identity, groups, partitions, namespaces, homes},
             leader_writes, admitter, writer, settings_store);

@@ -154,6 +154,7 @@ impl ObjectLayer {
             writer: Arc::clone(&self.coordinator.writer),
             region: Arc::clone(&self.packs.region),
             failed_uploads: Arc::clone(&self.failed_uploads),
+            iam: Arc::clone(&self.coordinator.iam),
             running: RwLock::default(),
         });
         Arc::clone(&sweeper).start(supervisor);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
+use atoll_core::model::time::Backoff;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 
 use crate::lifecycle::Lifecycle;
@@ -15,6 +16,8 @@ use crate::lifecycle::Lifecycle;
 /// Minimum delay between deleting a bucket and aborting its multipart uploads. If an object was
 /// written concurrently with the deletion, the bucket is restored within this delay.
 const ORPHANED_UPLOAD_DELAY: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+/// The default retry after a failed run would shorten [`ORPHANED_UPLOAD_DELAY`].
+const RETRY: Backoff = Backoff::new(ORPHANED_UPLOAD_DELAY, ORPHANED_UPLOAD_DELAY);
 
 /// Runs a lifecycle scan of each bucket shortly after its deletion.
 pub(crate) struct OrphanedUploads {
@@ -31,7 +34,9 @@ impl OrphanedUploads {
         namespaces: Arc<NamespaceCatalog>,
         supervisor: &Supervisor,
     ) {
-        let schedule = Schedule::every(ORPHANED_UPLOAD_DELAY).first_after(Duration::ZERO);
+        let schedule = Schedule::every(ORPHANED_UPLOAD_DELAY)
+            .first_after(Duration::ZERO)
+            .retry(RETRY);
         supervisor.spawn_worker(Spec::new("orphaned-uploads"), schedule, move || Self {
             lifecycle: Arc::clone(&lifecycle),
             namespaces: Arc::clone(&namespaces),

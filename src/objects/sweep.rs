@@ -2,17 +2,22 @@
 //! for an erasure, or on a node that is low on disk space.
 //!
 //! A sweep removes unreferenced chunks without waiting for the grace period. To stay safe, it first
-//! checks with the other nodes that the chunks are not in use (decision 0049).
+//! checks with the other nodes that the chunks are not in use (decision 0049). It keeps the chunks
+//! that a backup may still have to archive (decision 0135).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::Quotas;
+use atoll_cluster::tables::iam::ARCHIVE_REQUEST;
+use atoll_coordinator::IamRecords;
 use atoll_coordinator::request::Writer;
 use atoll_core::inject_bug;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::limits;
 use atoll_core::model::objects::{ChunkId, ChunkOwner, Remainder};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::{ChunkError, ClusterClock};
 use atoll_runtime::supervision::{
     Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
@@ -34,6 +39,10 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 const SPACE_THROTTLE: Throttle = Throttle::new(4);
 /// Minimum pause before each garbage collection sweep over the chunks of a namespace or tenant.
 const PAUSE: Duration = Duration::from_millis(250);
+/// Age of a backup's last round at which sweeps slow down, because they are unlikely to free space.
+const BACKUP_STALL: Duration = Duration::from_secs(60);
+/// Minimum pause between sweeps that wait for a stalled backup.
+const STALLED_PAUSE: Duration = Duration::from_secs(5);
 /// Segment files are compacted once their dead space has grown by this many bytes.
 const COMPACTION_BYTES: u64 = 8 * 1024 * 1024;
 
@@ -51,9 +60,9 @@ const BACKUP_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 /// of other keys, which a backup may still have to archive.
 pub(crate) fn erasure_delay(region: &PackRegion) -> Duration {
     inject_bug!(ErasureIgnoresBackups, return Duration::ZERO);
-    let delay = region.consumers.backup_delay(region.clock.latest_time());
-    if delay < BACKUP_WAIT_MAX {
-        delay
+    let now = region.clock.latest_time();
+    if region.consumers.extend_for_backups(Duration::ZERO, now) < BACKUP_WAIT_MAX {
+        region.consumers.backup_delay(now)
     } else {
         Duration::ZERO
     }
@@ -75,6 +84,7 @@ pub struct Sweeper {
     pub replicator: Arc<ChunkReplicator>,
     pub quotas: Arc<Quotas>,
     pub writer: Arc<Writer>,
+    pub(crate) iam: Arc<IamRecords>,
     pub region: Arc<PackRegion>,
     pub(crate) failed_uploads: Arc<FailedUploads>,
     /// Shared only by budget sweeps, because two sweeps must not share a candidate.
@@ -154,7 +164,11 @@ impl Sweeper {
                     let _shared = self.running.read().await;
                     self.sweep(owner, Cause::Budget).await?;
                 }
-                Ok::<_, Failure>(self.compact_if_due(dead_bytes).await?)
+                self.compact_if_due(dead_bytes).await?;
+                if is_forced || is_over() {
+                    Box::pin(self.request_archiving()).await?;
+                }
+                Ok::<_, Failure>(())
             };
             match round.await {
                 Ok(()) => activity.record_success(),
@@ -166,7 +180,33 @@ impl Sweeper {
                 return owner;
             }
             pause = PAUSE.max(Throttle::HALF.delay(started));
+            let stalled_before = self.clock.latest_time().minus(BACKUP_STALL);
+            if self
+                .unarchived_since()
+                .is_some_and(|round| round < stalled_before)
+            {
+                pause = pause.max(STALLED_PAUSE);
+            }
         }
+    }
+
+    /// Returns the time of the oldest backup's last round, if this node has unarchived data.
+    fn unarchived_since(&self) -> Option<WallTime> {
+        let consumers = &self.region.consumers;
+        let delay = consumers.backup_delay(self.clock.latest_time());
+        consumers.oldest_backup_round().filter(|_| !delay.is_zero())
+    }
+
+    /// Requests an early round of archiving, unless no round has followed the previous request.
+    async fn request_archiving(&self) -> Result<(), Failure> {
+        if self.region.levels.active() < FeatureLevel::V3 {
+            return Ok(());
+        }
+        let requested = self.region.consumers.archive_request()?;
+        if let Some(round) = self.unarchived_since().filter(|round| Some(*round) != requested) {
+            self.iam.write(ARCHIVE_REQUEST.put(&(), &round)).await?;
+        }
+        Ok(())
     }
 
     /// Returns the owners that have chunks on this node or in the region's packs.
@@ -295,11 +335,14 @@ impl Sweeper {
         let mut after = Some(ChunkId::lower_bound(owner));
         while after.is_some_and(|after| after.owner() == owner) {
             let now = self.clock.latest_time();
-            let grace = match cause {
-                Cause::LowSpace => UNREFERENCED_MIN.max(self.region.consumers.backup_delay(now)),
-                Cause::Erasure => UNREFERENCED_MIN.max(erasure_delay(&self.region)),
-                Cause::Budget => UNREFERENCED_MIN,
+            let mut delay = match cause {
+                Cause::Budget | Cause::LowSpace => self.region.consumers.backup_delay(now),
+                Cause::Erasure => erasure_delay(&self.region),
             };
+            if cause == Cause::Budget {
+                inject_bug!(BudgetIgnoresBackups, delay = Duration::ZERO);
+            }
+            let grace = UNREFERENCED_MIN.max(delay);
             let (garbage, next) = chunks.garbage_of_owner(after, owner, grace, now).await?;
             let (held, garbage): (Vec<Garbage>, Vec<Garbage>) = garbage
                 .into_iter()

@@ -286,6 +286,7 @@ fn backup_service(
         io: parts.backup_io,
         scratch: parts.scratch,
         disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
+        consumers: Arc::clone(&node.consumers),
         global_bucket_names: cluster.objects.global_names,
         namespaces: Arc::clone(&node.namespaces),
         access: Arc::clone(&node.access),

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::TARGET_BUCKET;
-use crate::swarm::{Activity, Context};
+use super::{MAIN, TARGET_BUCKET, commands, writer};
+use crate::swarm::{Activity, Context, Feature};
 use crate::world::external::FileDamage;
 
 const PAUSE: Duration = Duration::from_secs(3);
 /// Percentage of the faults that hit a file outside the batches.
 const ROOT_PERCENT: u64 = 25;
+const KINDS: [FileDamage; 3] = [FileDamage::Flip, FileDamage::Truncate, FileDamage::Delete];
 
 pub struct Damage;
 
@@ -26,17 +27,44 @@ impl Activity for Damage {
             let mut paths = store.paths(&format!("{TARGET_BUCKET}/"));
             paths.retain(|path| path.contains("/batches/") == hits_batch);
             paths.retain(|path| !spared.iter().any(|name| path.ends_with(*name)));
-            // Without this file, only an operator can distinguish the owner from a clone.
+            // The drill damages this file, because its repair can need the operator.
             paths.retain(|path| !path.ends_with("/owner"));
             if !paths.is_empty() {
                 let path: &String = rng.pick(&paths);
-                store.damage(
-                    path,
-                    *rng.pick(&[FileDamage::Flip, FileDamage::Truncate, FileDamage::Delete]),
-                );
+                store.damage(path, *rng.pick(&KINDS));
                 context.reached("backup file damaged");
             }
         }
         Ok(())
+    }
+
+    /// A running writer repairs the `owner` file. After a restart, only the operator can distinguish
+    /// the owner from a clone, so the advice of the error must work.
+    async fn drill(&self, context: &Context) -> Result<(), String> {
+        if !context.plan().has(Feature::Backups) {
+            return Ok(());
+        }
+        commands::complete(context, MAIN.name, "create").await?;
+        let region = writer(context);
+        let kind = *context.rng().pick(&KINDS);
+        let restarts = context.rng().percent(50);
+        let path = format!("{TARGET_BUCKET}/{}/owner", MAIN.name);
+        context
+            .world(move |world| {
+                world.external().damage(&path, kind);
+                for site in world.members_of(region).into_iter().filter(|_| restarts) {
+                    world.crash(site, 0);
+                    world.boot(site);
+                }
+            })
+            .await;
+        context.reached("owner file damaged");
+        let mut job = context
+            .eventually(|| commands::run(context, region, MAIN.name, "create"))
+            .await?;
+        if restarts && job.reports("`atoll backup claim main --force`") {
+            job = commands::complete(context, MAIN.name, "claim?force=true").await?;
+        }
+        job.success().map(drop)
     }
 }

@@ -1,5 +1,6 @@
 //! Continuous backups, their maintenance, and every kind of restore.
 
+mod budget;
 mod commands;
 mod copies;
 mod damage;

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use super::commands::{self, Job, Listing};
 use super::copies::{Cut, RestoredCopy};
 use super::{
-    Backup, clock_margin, has_damage, has_rollbacks, random_kind, random_value, retention, store, undo,
-    writer,
+    Backup, budget, clock_margin, has_damage, has_rollbacks, random_kind, random_value, retention, store,
+    undo, writer,
 };
 use crate::evidence::Moment;
 use crate::swarm::workloads::placements;
@@ -377,6 +377,13 @@ impl Activity for Routine {
         commands::complete(context, self.backup.name, "verify")
             .await
             .map(drop)
+    }
+
+    async fn drill(&self, context: &Context) -> Result<(), String> {
+        if self.backup.placement.is_some() {
+            return Ok(());
+        }
+        budget::drill(context).await
     }
 
     fn on_tick(&self, _: &Context, world: &mut World) {

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use crate::swarm::{Activity, Context, Definition, Feature, Plan};
 use crate::world::external::ExternalFaults;
 
-/// Lost, delayed, duplicated and corrupted requests, and outages.
+/// Lost, delayed, duplicated and corrupted requests, outages, and full storage.
 pub const EXTERNAL_FAULTS: Definition = Definition {
     percent: 40,
     activity: Some(|_| Arc::new(External)),
@@ -18,6 +18,9 @@ pub const EXTERNAL_FAULTS: Definition = Definition {
 const PAUSE: Duration = Duration::from_secs(5);
 const OUTAGE: Duration = Duration::from_secs(3);
 const OUTAGE_PERCENT: u64 = 35;
+const FULL_PERCENT: u64 = 35;
+/// Lets a round of archiving run out of space at any of its files.
+const FREE_BYTES_MAX: usize = 40_000;
 /// Long enough for a successor to replace the file several times.
 const STALL: Duration = Duration::from_secs(6);
 
@@ -42,6 +45,12 @@ impl Activity for External {
                 store.start_outage("");
                 context.pause(OUTAGE).await;
                 store.end_outage("");
+                continue;
+            }
+            if context.rng().percent(FULL_PERCENT) {
+                store.fill("", context.rng().index(FREE_BYTES_MAX));
+                context.pause(PAUSE).await;
+                store.add_space();
                 continue;
             }
             let name = *context

@@ -9,6 +9,7 @@ use std::time::Duration;
 use atoll_core::format::consumer::{ConsumerId, ConsumerRecord, FeedUser};
 use atoll_core::format::keys::log::LogKey;
 use atoll_core::format::values::{decode_commit, is_redacted_commit};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{LogIndex, Namespace, PartitionId, Tenant};
 use atoll_core::model::partitions::{DigestSum, SYSTEM_PARTITION};
@@ -17,8 +18,14 @@ use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{LogTail, NextEntry, ReadError, scan};
 use parking_lot::Mutex;
 
+use crate::metadata::archive_horizon::ArchiveHorizon;
 use crate::state::{PartitionTable, PartitionView};
-use crate::tables::iam::{CONSUMERS, FEED_LEASE, FEED_USERS, UNSEALED_DEADLINE};
+use crate::tables::iam::{ARCHIVE_REQUEST, CONSUMERS, FEED_LEASE, FEED_USERS, UNSEALED_DEADLINE};
+
+/// Maximum time for which a stalled backup keeps unreferenced chunks on disk.
+const HOLD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Allows for a scan that dates a release with the time at which the scan started.
+const HORIZON_MARGIN: Duration = Duration::from_secs(1);
 
 /// The progress of a consumer in the partitions on this node.
 #[derive(Debug, Clone)]
@@ -48,39 +55,75 @@ pub struct ConsumerCatalog {
     statuses: Mutex<Vec<ConsumerStatus>>,
     /// Derived from the logs, and updated when a status is computed.
     redacted: Mutex<BTreeMap<PartitionId, BTreeMap<Namespace, Redacted>>>,
+    horizon: Mutex<ArchiveHorizon>,
+}
+
+fn backups(consumers: &[ConsumerRecord]) -> impl Iterator<Item = &ConsumerRecord> {
+    consumers
+        .iter()
+        .filter(|consumer| matches!(consumer.id, ConsumerId::Backup(_)))
 }
 
 impl ConsumerCatalog {
     /// Extends the grace period of garbage to cover the log entries that backups have not archived.
     pub fn extend_for_backups(&self, grace: Duration, now: WallTime) -> Duration {
-        /// Maximum time for which a stalled backup keeps unreferenced chunks on disk.
-        const HOLD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+        let age_ms = self
+            .oldest_backup_round()
+            .map_or(0, |round| now.millis_since(round));
+        grace.max(Duration::from_millis(age_ms).min(HOLD_MAX))
+    }
+
+    /// Returns the time of the last stored round of the backup that is furthest behind.
+    pub fn oldest_backup_round(&self) -> Option<WallTime> {
         let consumers = self.all().unwrap_or_default();
-        let backups = consumers
-            .iter()
-            .filter(|consumer| matches!(consumer.id, ConsumerId::Backup(_)));
-        let delays =
-            backups.map(|backup| Duration::from_millis(now.millis_since(backup.updated_at)).min(HOLD_MAX));
-        delays.fold(grace, Ord::max)
+        backups(&consumers).map(|backup| backup.updated_at).min()
+    }
+
+    /// Returns the value of [`ARCHIVE_REQUEST`].
+    pub fn archive_request(&self) -> Result<Option<WallTime>, ReadError> {
+        ARCHIVE_REQUEST.get(self.store.as_ref(), &())
     }
 
     /// Returns the time for which the chunks that this node's partitions have released may still be
     /// needed by a backup. An idle backup does not update its cursor, but needs no chunks either.
+    ///
+    /// Each call samples the progress of the backups, so frequent calls shorten the delay.
     pub fn backup_delay(&self, now: WallTime) -> Duration {
-        let delay = self.extend_for_backups(Duration::ZERO, now);
-        if delay.is_zero() || self.has_unarchived_data().unwrap_or(true) {
-            delay
-        } else {
-            Duration::ZERO
+        if !self.has_unarchived_data().unwrap_or(true) {
+            *self.horizon.lock() = ArchiveHorizon::at(now);
+            return Duration::ZERO;
         }
+        inject_bug!(
+            TrustBackupRoundTime,
+            return self.extend_for_backups(Duration::ZERO, now)
+        );
+        let horizon = self.advance_horizon(now).unwrap_or_default();
+        let delay = Duration::from_millis(now.millis_since(horizon)) + HORIZON_MARGIN;
+        self.extend_for_backups(delay.min(HOLD_MAX), now)
+    }
+
+    fn advance_horizon(&self, now: WallTime) -> Result<WallTime, ReadError> {
+        let consumers = self.all()?;
+        // Concurrent calls must not apply their samples out of order.
+        let mut horizon = self.horizon.lock();
+        let mut applied = Vec::new();
+        let mut archived = Vec::new();
+        for (index, partition) in self.partitions.ids().enumerate() {
+            let view = self.partitions.view(partition);
+            let mut common = VersionVector::clone(&view.vector);
+            applied.push(common.clone());
+            for backup in backups(&consumers) {
+                let position = backup.cursor.position.get(index).cloned().unwrap_or_default();
+                common.intersect(&view.lineage.expand(&position));
+            }
+            archived.push(common);
+        }
+        Ok(horizon.advance(now, applied, &archived))
     }
 
     fn has_unarchived_data(&self) -> Result<bool, ReadError> {
         let consumers = self.all()?;
-        for backup in consumers
-            .iter()
-            .filter(|consumer| matches!(consumer.id, ConsumerId::Backup(_)))
-        {
+        for backup in backups(&consumers) {
             for partition in self.partitions.ids() {
                 let view = self.partitions.view(partition);
                 let first = match self.next_entry(backup, partition, &view)? {
@@ -116,6 +159,7 @@ impl ConsumerCatalog {
             cache: Mutex::default(),
             statuses: Mutex::default(),
             redacted: Mutex::default(),
+            horizon: Mutex::default(),
         }
     }
 
@@ -254,8 +298,9 @@ impl ConsumerCatalog {
         })
     }
 
-    /// Recomputes the result of [`Self::statuses`].
-    pub fn refresh_statuses(&self) -> Result<(), ReadError> {
+    /// Recomputes the result of [`Self::statuses`], and samples the progress of the backups.
+    pub fn refresh_statuses(&self, now: WallTime) -> Result<(), ReadError> {
+        self.backup_delay(now);
         let statuses = self
             .all()?
             .iter()

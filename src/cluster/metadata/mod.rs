@@ -4,6 +4,7 @@
 //! All checks use only local state. Locks on the caches are never held across an await.
 
 mod access;
+mod archive_horizon;
 mod authorizer;
 mod bindings;
 mod cluster_catalogs;

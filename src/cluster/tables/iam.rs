@@ -28,6 +28,10 @@ const TEXT: RecordCodec<String> = RecordCodec::binary(
 pub const CONSUMERS: SystemTable<ConsumerId, ConsumerRecord> =
     SystemTable::new(consumer::PREFIX, ConsumerId::to_string);
 
+/// The time of a round of archiving after which a node needs another round. Each new value makes all
+/// backups archive early (decision 0135). Requires feature level 3.
+pub const ARCHIVE_REQUEST: SystemTable<(), WallTime> = SystemTable::singleton("archive-request");
+
 /// The progress of each sink, by the region that is responsible for the deliveries.
 pub const SINK_PROGRESS: SystemTable<(SinkName, RegionId), SinkProgress> =
     SystemTable::new(consumer::SINK_PROGRESS_PREFIX, |(sink, region)| {

@@ -5,9 +5,10 @@
 //! is repeated after all regions enforce the mark, and the bucket is then deleted or unmarked. The
 //! deletion is conditional on the mark, so removing the mark is always safe (decision 0054).
 //!
-//! Version 1.0.0 ignores the mark. Below feature level 3, the bucket is therefore deleted before the
-//! second check, and restored if that check fails.
+//! Version 1.0.0 stores the mark but does not enforce it. Below feature level 3, a third check
+//! therefore follows the deletion, and restores the bucket if it fails (decision 0135).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use atoll_core::model::namespaces::NamespaceConfiguration;
 use atoll_core::model::objects::bucket::{Bucket, DELETING, ObjectListing, ObjectListingKind, ObjectQuery};
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::{RequestError, limits};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::namespaces::confirmations::Confirmations;
@@ -28,7 +30,7 @@ use crate::request::execution::Subrequests;
 use crate::routing::ClusterRegions;
 
 /// Timeout for checking that a bucket is empty in all regions. One client request runs the check
-/// twice.
+/// up to three times.
 const EMPTY_CHECK_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT / 3);
 
 /// Checks the settings changes that create, configure or delete a bucket.
@@ -37,6 +39,8 @@ pub struct Buckets {
     pub regions: Arc<ClusterRegions>,
     pub settings_store: Arc<SettingsStore>,
     pub confirmations: Arc<Confirmations>,
+    /// The buckets that this node may have deleted below feature level 3, until their last check.
+    pub unchecked: Arc<Mutex<BTreeMap<Namespace, Arc<Bucket>>>>,
 }
 
 impl Buckets {
@@ -83,7 +87,7 @@ impl Buckets {
     }
 
     /// Removes the mark of an interrupted deletion, unless the settings no longer equal `marked`.
-    /// Must run in the bucket's home region.
+    /// Must run in the bucket's home region, unless that region has left the cluster.
     pub async fn cancel_deletion(
         &self,
         namespace: &Namespace,
@@ -116,34 +120,73 @@ impl Buckets {
         }
     }
 
-    /// Repeats the emptiness check after a bucket was deleted without a mark, and restores the bucket
-    /// if the check fails.
+    /// Repeats the emptiness check after a deletion whose mark some nodes may have ignored, and
+    /// restores the bucket if the check fails.
     pub async fn check_deleted(
         &self,
         namespace: &Namespace,
         deleted: Arc<Bucket>,
         subrequests: Subrequests<'_>,
     ) -> Result<(), RequestError> {
-        let result = self.check_still_empty(namespace, subrequests).await;
+        let mut result = self.check_still_empty(namespace, subrequests).await;
         if result.is_err() {
-            let not_restored = |error: RequestError| error.after_commit("the bucket was deleted");
-            let tags = self
-                .settings_store
-                .configuration_tags(namespace)
-                .await
-                .map_err(not_restored)?;
-            if self.namespaces.read(namespace, |config| config.bucket.is_some()) {
-                // The bucket was re-created. Its contents belong to the new owner, and the old
-                // owner and policy must not be restored.
-                return Ok(());
+            let restored = self.restore(namespace, &deleted, subrequests).await;
+            if !restored.map_err(|error| error.after_commit("the bucket was deleted"))? {
+                result = Ok(());
             }
-            let bucket = Some(deleted);
-            let restore = setting_write(namespace, &StoredSetting::Bucket { bucket }, &tags, None);
-            store_settings(vec![restore], None, subrequests)
-                .await
-                .map_err(not_restored)?;
         }
+        self.on_checked(namespace, &deleted);
         result
+    }
+
+    /// Runs the check of [`Self::check_deleted`] for an interrupted request. Restores the bucket only
+    /// if it has an object, because a retry of the request may have reported the deletion.
+    pub async fn resume_check(
+        &self,
+        namespace: &Namespace,
+        deleted: &Bucket,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RequestError> {
+        let current = self.namespaces.get(namespace).bucket;
+        match current.as_deref() {
+            // The deletion can still commit until the mark is removed.
+            Some(current) if current == deleted => return Ok(()),
+            Some(_) => {}
+            None => match self.check_still_empty(namespace, subrequests).await {
+                Err(RequestError::Conflict(_)) => {
+                    self.restore(namespace, deleted, subrequests).await?;
+                }
+                checked => checked?,
+            },
+        }
+        self.on_checked(namespace, deleted);
+        Ok(())
+    }
+
+    fn on_checked(&self, namespace: &Namespace, deleted: &Bucket) {
+        let mut unchecked = self.unchecked.lock();
+        unchecked.retain(|name, bucket| name != namespace || **bucket != *deleted);
+    }
+
+    /// Restores a deleted bucket without its mark. Returns `false` if the bucket was re-created. Its
+    /// contents then belong to the new owner, and the old owner and policy must not be restored.
+    async fn restore(
+        &self,
+        namespace: &Namespace,
+        deleted: &Bucket,
+        subrequests: Subrequests<'_>,
+    ) -> Result<bool, RequestError> {
+        let mut restored = deleted.clone();
+        restored.changes = restored.changes.saturating_add(1);
+        restored.documents.remove(DELETING);
+        let tags = self.settings_store.configuration_tags(namespace).await?;
+        if let Some(current) = self.namespaces.get(namespace).bucket {
+            return Ok(current.id == deleted.id && current.owner == deleted.owner);
+        }
+        let bucket = Some(Arc::new(restored));
+        let write = setting_write(namespace, &StoredSetting::Bucket { bucket }, &tags, None);
+        store_settings(vec![write], None, subrequests).await?;
+        Ok(true)
     }
 
     /// Checks that a bucket is empty, taking into account the writes acknowledged by every region.

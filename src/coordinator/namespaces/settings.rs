@@ -298,16 +298,19 @@ impl Settings {
                 .await?;
         }
         let deleted = current.bucket.clone().filter(|_| proposed.bucket.is_none());
-        let mut uses_mark = self.peers.levels.active() >= FeatureLevel::V3;
+        let is_mark_enforced = self.peers.levels.active() >= FeatureLevel::V3;
+        let mut uses_mark = true;
         inject_bug!(DeleteBucketBeforeCheck, uses_mark = false);
-        if let Some(bucket) = deleted.as_deref().filter(|_| uses_mark)
-            && !Box::pin(
-                self.buckets
-                    .prepare_deletion(namespace, bucket, &tags, subrequests),
-            )
-            .await?
-        {
-            return Ok(None);
+        inject_bug!(MarkBucketOnlyAfterFinalize, uses_mark = is_mark_enforced);
+        if let Some(bucket) = deleted.as_ref().filter(|_| uses_mark) {
+            let buckets = &self.buckets;
+            if !Box::pin(buckets.prepare_deletion(namespace, bucket, &tags, subrequests)).await? {
+                return Ok(None);
+            }
+            if !is_mark_enforced {
+                let mut unchecked = buckets.unchecked.lock();
+                unchecked.insert(namespace.clone(), Arc::clone(bucket));
+            }
         }
         // A forced change must not silently replace settings that another region wrote or still
         // relies on. The replaced settings are recorded in the conflict log as losing versions.
@@ -339,7 +342,7 @@ impl Settings {
                 stored => stored?,
             }
         }
-        if let Some(deleted) = deleted.filter(|_| !uses_mark) {
+        if let Some(deleted) = deleted.filter(|_| !uses_mark || !is_mark_enforced) {
             self.buckets
                 .check_deleted(namespace, deleted, subrequests)
                 .await?;

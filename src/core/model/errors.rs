@@ -161,7 +161,8 @@ impl RequestError {
     pub fn no_room_for_upload() -> Self {
         Self::Overloaded(
             "the space that the quota allows is taken by other uploads in flight or by deleted data that is being \
-             reclaimed; retry in a few seconds"
+             reclaimed or backed up; retry in a few seconds, and have an admin check `atoll backup list` \
+             if this persists"
                 .to_owned(),
         )
     }

@@ -311,6 +311,10 @@ pub enum Mutation {
     CheckEmptyOnce,
     /// A bucket is deleted before the final check, so an interrupted request cannot restore it.
     DeleteBucketBeforeCheck,
+    /// A bucket is marked before its deletion only after an upgrade is finalized.
+    MarkBucketOnlyAfterFinalize,
+    /// The mark of an interrupted deletion blocks the writes of its bucket forever.
+    KeepBucketMark,
     /// Lifecycle rules are evaluated at the time of the local wall clock.
     ExpireByLocalClock,
     /// A noncurrent version's age counts from its creation instead of from its replacement.
@@ -437,6 +441,10 @@ pub enum Mutation {
     PruneByLocalClock,
     /// An erasure removes the garbage of other keys before a backup has archived it.
     ErasureIgnoresBackups,
+    /// A bucket over its chunk budget loses overwritten data before a backup has archived it.
+    BudgetIgnoresBackups,
+    /// A round of archiving is assumed to include the earlier writes of all regions.
+    TrustBackupRoundTime,
     /// An upgraded node writes its newest formats before the upgrade is finalized.
     UseFormatBeforeFinalize,
     /// An upgrade is finalized without the nodes that are unreachable.

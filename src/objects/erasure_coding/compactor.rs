@@ -177,10 +177,10 @@ impl Compactor {
         let grace = if self.has_quota(inspection) {
             region.options.pack_after.min(region.objects.garbage_grace)
         } else {
-            region
-                .consumers
-                .extend_for_backups(region.objects.garbage_grace, now)
+            region.objects.garbage_grace
         };
+        let unarchived = region.consumers.backup_delay(region.clock.latest_time());
+        let grace = region.consumers.extend_for_backups(grace.max(unarchived), now);
         let by_retirement = Duration::from_millis(since.plus(grace).millis_since(now));
         match inspection
             .garbage_age()

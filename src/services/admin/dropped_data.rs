@@ -22,16 +22,15 @@ use atoll_coordinator::request::{Admitter, Executor};
 use atoll_core::format::keys::{KeyRange, RowKey};
 use atoll_core::format::values;
 use atoll_core::inject_bug;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::namespaces::deletion_of;
 use atoll_core::model::namespaces::usage::Usage;
-use atoll_core::model::objects::bucket::Bucket;
 use atoll_core::model::partitions::{DigestSum, SYSTEM_PARTITION};
 use atoll_core::model::records::rows::{DropMarker, Row};
 use atoll_core::model::records::{RowId, RowSource as _};
 use atoll_core::model::request::{Transaction, WriteRequest};
-use atoll_core::model::{RequestError, limits};
 use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::env::store::{Family, Store};
 use atoll_runtime::supervision::{
@@ -40,6 +39,8 @@ use atoll_runtime::supervision::{
 use atoll_storage::Database;
 use atoll_storage::partition::{PurgeScan, ReadError, StoredRows, scan};
 use tokio::time::{Instant, timeout};
+
+use crate::admin::bucket_deletions::BucketDeletions;
 
 /// Interval between checks for dropped data. It bounds how long a tenant's quota stays in use
 /// after a small namespace is dropped.
@@ -53,8 +54,6 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Leaves the partition to clients for half of the time. A slow commit does not extend the pause.
 const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
-/// Time after which the deletion of a bucket counts as interrupted. Its final check times out sooner.
-const BUCKET_DELETION_TIME_MAX: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT / 2);
 
 /// Deletes dropped data from the partitions that this node leads.
 pub(crate) struct DroppedData {
@@ -84,21 +83,17 @@ struct DroppedDataWorker {
     /// The partitions in the last complete pass over the dropped generations.
     cleaned: Vec<PartitionId>,
     proxy_records: Cleanup,
-    /// The buckets that this region was deleting at `buckets_checked_at`.
-    marked_buckets: Vec<(Namespace, Arc<Bucket>)>,
-    buckets_checked_at: Instant,
 }
 
 impl DroppedData {
     pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        BucketDeletions::start(Arc::clone(&self.executor), supervisor);
         let create = move || DroppedDataWorker {
             data: Arc::clone(&self),
             remaining: BTreeMap::new(),
             swept: BTreeMap::new(),
             cleaned: Vec::new(),
             proxy_records: Cleanup::default(),
-            marked_buckets: Vec::new(),
-            buckets_checked_at: Instant::now(),
         };
         supervisor.spawn_worker(Spec::new("dropped-data"), Schedule::every(POLL_INTERVAL), create);
     }
@@ -262,39 +257,12 @@ impl Worker for DroppedDataWorker {
         if self.data.may_write(SYSTEM_PARTITION) {
             let cleaning = self.proxy_records.run(&self.data.iam, &self.data.global_iam);
             result = result.and(Box::pin(cleaning).await);
-            result = result.and(Box::pin(self.cancel_bucket_deletions()).await);
         }
         result.map(|()| Next::Scheduled).map_err(external)
     }
 }
 
 impl DroppedDataWorker {
-    /// Lets clients write again to the buckets whose deletion was interrupted.
-    async fn cancel_bucket_deletions(&mut self) -> Result<(), RequestError> {
-        if self.buckets_checked_at.elapsed() < BUCKET_DELETION_TIME_MAX {
-            return Ok(());
-        }
-        self.buckets_checked_at = Instant::now();
-        let data = &self.data;
-        let settings = &data.executor.settings;
-        let mut marked = data.namespaces.buckets();
-        marked.retain(|(name, bucket)| {
-            bucket.is_being_deleted()
-                && data.namespaces.get(name).home_region == Some(settings.identity.region)
-        });
-        let mut interrupted = std::mem::replace(&mut self.marked_buckets, marked);
-        interrupted.retain(|entry| self.marked_buckets.contains(entry));
-        for (name, bucket) in interrupted {
-            let admission = data.admitter.admit_unlimited()?;
-            let subrequests = data.executor.subrequests(&admission);
-            settings
-                .buckets
-                .cancel_deletion(&name, &bucket, subrequests)
-                .await?;
-        }
-        Ok(())
-    }
-
     async fn sweep_collections(&mut self) -> Result<(), RequestError> {
         let data = &self.data;
         let mut result = Ok(());

@@ -1,6 +1,7 @@
 //! Operator commands and jobs for nodes, regions, placements and upgrades.
 
 mod bandwidth;
+mod bucket_deletions;
 mod configuration;
 pub(crate) mod departure_survey;
 mod departures;

@@ -27,8 +27,11 @@ const PACK_BYTES: usize = 8 << 20;
 const BATCH_BYTES: u64 = 128 << 20;
 /// Number of packs that are transferred concurrently.
 const PACKS_IN_FLIGHT: usize = 3;
+/// Size at which the queued files are uploaded, even if large blobs have made them fewer.
+const QUEUED_BYTES_MAX: usize = PACKS_IN_FLIGHT * PACK_BYTES;
 const REFERENCES_PER_BLOB: usize = 1 << 16;
-/// Buffer space for the envelope of each blob.
+/// Memory for the envelope and the index entry of each blob. It counts toward the sizes of packs and
+/// batches, which therefore also limit the number of tiny blobs.
 const ENVELOPE_CAPACITY: usize = 256;
 
 /// Identifies a chunk by the first half of its content hash.
@@ -119,6 +122,9 @@ impl FileHashes {
 }
 
 /// Writes one batch. The batch is not part of the backup until the manifest lists it.
+///
+/// Between calls, a writer holds its index and less than [`QUEUED_BYTES_MAX`] plus [`PACK_BYTES`] of
+/// data. A slow target blocks [`Self::add`].
 pub(super) struct BatchWriter {
     target: Target,
     id: BatchId,
@@ -159,8 +165,9 @@ impl BatchWriter {
     }
 
     pub(super) async fn add(&mut self, kind: BlobKind, plain: Bytes) -> Result<(), BackupError> {
-        self.buffered_bytes += plain.len();
-        self.plain_bytes += plain.len() as u64;
+        let size = plain.len() + ENVELOPE_CAPACITY;
+        self.buffered_bytes += size;
+        self.plain_bytes += size as u64;
         self.buffered.push((kind, plain));
         if self.buffered_bytes >= PACK_BYTES {
             self.write_pack().await?;
@@ -184,7 +191,7 @@ impl BatchWriter {
         let blobs = std::mem::take(&mut self.buffered);
         let target = self.target.clone();
         let path = self.path(&pack_name(pack));
-        let capacity = std::mem::take(&mut self.buffered_bytes) + ENVELOPE_CAPACITY * blobs.len();
+        let capacity = std::mem::take(&mut self.buffered_bytes);
         let sealing = self.target.io.blocking().run_background(move || {
             let mut file = Vec::with_capacity(capacity);
             let mut index = Vec::new();
@@ -197,6 +204,7 @@ impl BatchWriter {
                     range: start..file.len() as u64,
                 });
             }
+            file.shrink_to_fit();
             (file, index)
         });
         let (file, index) = sealing.await?;
@@ -218,10 +226,14 @@ impl BatchWriter {
         // Concurrent writes hide the latency of a remote target, but do not speed up a directory.
         let is_local = self.target.local_path(&path).is_some();
         self.queued.insert(path, bytes);
-        if is_local || self.queued.len() >= PACKS_IN_FLIGHT {
+        if is_local || self.queued.len() >= PACKS_IN_FLIGHT || self.queued_bytes() >= QUEUED_BYTES_MAX {
             self.upload_queued().await?;
         }
         Ok(())
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.queued.values().map(Bytes::len).sum()
     }
 
     async fn upload_queued(&mut self) -> Result<(), BackupError> {
@@ -340,9 +352,44 @@ impl BatchReader {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use atoll_core::config::BackupLocation;
     use atoll_core::model::time::WallTime;
+    use object_store::memory::InMemory;
 
     use super::*;
+    use crate::backup::envelope::BlobCipher;
+    use crate::backup::io::system_io;
+
+    #[tokio::test]
+    async fn memory_of_remote_batch_is_bounded_for_tiny_and_large_blobs() {
+        let target = Target {
+            store: Arc::new(InMemory::new()),
+            location: Arc::new(BackupLocation::S3 {
+                bucket: "backups".into(),
+                prefix: "main".into(),
+            }),
+            envelope: BlobCipher::default(),
+            io: system_io(),
+        };
+        let id = BatchId {
+            created_at: WallTime::from_millis(1),
+            random: 2,
+        };
+        let blobs_max = PACK_BYTES / ENVELOPE_CAPACITY;
+        for (size, count) in [(1, blobs_max), (2 * PACK_BYTES, 2)] {
+            let mut random = vec![0; size];
+            blake3::Hasher::new().finalize_xof().fill(&mut random);
+            let blob = Bytes::from(random);
+            let mut writer = BatchWriter::new(&target, id);
+            for _ in 0..count {
+                writer.add(BlobKind::Records, blob.clone()).await.unwrap();
+                assert!(writer.buffered.len() < blobs_max);
+                assert!(writer.queued_bytes() < QUEUED_BYTES_MAX);
+            }
+        }
+    }
 
     #[tokio::test]
     async fn root_of_file_hashes_matches_root_of_directory() {

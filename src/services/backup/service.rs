@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_cluster::health::Conditions;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::{AccessCatalog, EngineScope};
+use atoll_cluster::metadata::{AccessCatalog, ConsumerCatalog, EngineScope};
 use atoll_cluster::rpc::RowFetcher;
 use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
 use atoll_coordinator::IamRecords;
@@ -79,6 +79,7 @@ pub struct BackupService {
     pub(crate) global_bucket_names: bool,
     pub namespaces: Arc<NamespaceCatalog>,
     pub access: Arc<AccessCatalog>,
+    pub(crate) consumers: Arc<ConsumerCatalog>,
     pub counters: Arc<NodeCounters>,
     pub log: Arc<RegionLog>,
     pub jobs: Arc<Jobs>,

@@ -7,7 +7,7 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::{
     DNS_DRAINS, RETENTION_CAPS, RetentionCaps, TENANT_NAMES, TenantName, kms_keys,
 };
-use atoll_cluster::tables::iam::{AUDIT_HEADS, DELETED_COPIES, SINK_PROGRESS, access_key_record};
+use atoll_cluster::tables::iam::{ARCHIVE_REQUEST, AUDIT_HEADS, DELETED_COPIES, SINK_PROGRESS, access_key_record};
 use atoll_cluster::tables::{merge_handler_record, record_ids};
 use atoll_coordinator::consistency::proxied::record::DEPENDENCIES;
 use atoll_core::format::{access_key, merge_handler, namespace};
@@ -33,7 +33,8 @@ use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
 /// Prefixes of the `_iam` records that only describe the operation of the original cluster.
-const OPERATIONAL_PREFIXES: [&str; 11] = [
+const OPERATIONAL_PREFIXES: [&str; 12] = [
+    ARCHIVE_REQUEST.prefix(),
     AUDIT_HEADS.prefix(),
     "backup-job:",
     "consumer:backup/",

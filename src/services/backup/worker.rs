@@ -8,7 +8,7 @@ use atoll_core::config::BackupConfig;
 use atoll_core::inject_bug;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::services::backup::BatchKind;
-use atoll_core::model::time::Hlc;
+use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::{Clock as _, format_wall_time};
 use atoll_runtime::supervision::{Activity, Failure, Next, external};
 use atoll_runtime::telemetry::NodeCounters;
@@ -30,6 +30,8 @@ use crate::jobs::{JobProgressTracker, LeaderWorker};
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Maximum interval between rounds while the backup has no current restore point.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay of a round that a sweep has requested. It limits the rate of such rounds.
+const REQUEST_DELAY: Duration = Duration::from_secs(1);
 /// Maximum interval between automatic prunes.
 const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Time for which `atoll backup create` waits for the other regions' timestamps to be resolved.
@@ -52,6 +54,8 @@ pub(super) struct ArchiveWorker {
     /// `None` until the backup is opened, and after an operation has failed or was canceled.
     archiver: Option<Archiver>,
     archive_at: Instant,
+    /// The last request for an early round that has been scheduled.
+    request: Option<WallTime>,
     prune_at: Instant,
     list_at: Instant,
     verify_at: Instant,
@@ -119,6 +123,7 @@ impl LeaderWorker for ArchiveWorker {
             self.report(Duty::Verify, matches!(verified, Err(BackupError::Access { .. })));
             verified.map_err(external)?;
         }
+        self.schedule_requested_round();
         if now < self.archive_at && !self.needs_repair() {
             return Ok(Next::Scheduled);
         }
@@ -168,10 +173,21 @@ impl ArchiveWorker {
             counters: Arc::clone(&backups.counters),
             archiver: None,
             archive_at: now,
+            request: None,
             prune_at: now,
             list_at: now,
             verify_at: now,
             failures: 0,
+        }
+    }
+
+    /// Archives early if unarchived data fills a chunk budget on any node (decision 0135).
+    fn schedule_requested_round(&mut self) {
+        if let Ok(request) = self.backups.consumers.archive_request()
+            && request != self.request
+        {
+            self.request = request;
+            self.archive_at = self.archive_at.min(Instant::now() + REQUEST_DELAY);
         }
     }
 
@@ -352,6 +368,7 @@ impl ArchiveWorker {
     async fn verify(&mut self, progress: &JobProgressTracker) -> Result<(), BackupError> {
         self.step(Step::Verify { restart: true }, progress).await?;
         while self.is_verifying() {
+            self.schedule_requested_round();
             if Instant::now() >= self.archive_at {
                 self.archive_at = Instant::now() + self.config.interval;
                 self.step(Step::Archive(Snapshots::Required), &JobProgressTracker::default())

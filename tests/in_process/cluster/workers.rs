@@ -79,6 +79,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("coordinator/upgrade", Worker, false, Nothing),
     ("coordinator/departures", Worker, false, Nothing),
     ("coordinator/usage", Worker, false, Nothing),
+    ("coordinator/bucket-deletions", Worker, false, Nothing),
     ("coordinator/dropped-data", Worker, false, Nothing),
     ("coordinator/durability", Worker, false, Nothing),
     ("coordinator/escrow", Worker, false, Nothing),

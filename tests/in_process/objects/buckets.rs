@@ -247,3 +247,28 @@ async fn delete_rollback_preserves_recreated_bucket() {
     Box::pin(check).await.unwrap();
     assert_eq!(node.handles().namespaces.buckets()[0].1.owner, "new");
 }
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_deletion_is_undone_only_if_an_old_node_stored_an_object() {
+    let node = TestCluster::single_node().start_isolated().await;
+    let executor = node.executor();
+    for change in [BucketChange::Create(bucket_owned_by("old")), BucketChange::Delete] {
+        configure(executor, Some("us"), change).await.unwrap();
+    }
+    let unchecked = &executor.settings.buckets.unchecked;
+    for expected_buckets in [0, 1] {
+        unchecked
+            .lock()
+            .insert(photos(), Arc::new(bucket_owned_by("old")));
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        assert!(unchecked.lock().is_empty());
+        assert_eq!(node.handles().namespaces.buckets().len(), expected_buckets);
+        let put = Operation::PutObject {
+            version: Arc::new(ObjectVersion::default()),
+            keeps_versions: false,
+        };
+        let put = WriteRequest::new(photos(), Key::new("k").unwrap(), Precondition::None, put);
+        let request = Request::new(photos(), Action::Write(Transaction::single(put)));
+        executor.execute_direct(&request).await.unwrap();
+    }
+}

@@ -395,3 +395,26 @@ async fn redaction_keeps_the_restore_points_of_other_keys() {
     assert_eq!(node.rows("shop").await, expected);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_chunk_budget_starts_an_early_round_of_archiving() {
+    let target = tempdir().unwrap();
+    let builder = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, WRITER));
+    let cluster = builder.start_with_bucket().await;
+    let node = &cluster[0];
+    node.write("PUT /v1/data/photos", r#"{"quota_bytes": 300000}"#)
+        .await;
+    run(node, "create").await;
+    put(node, "k", "first").await;
+    let at = restore_point(node).await;
+    // The budget has room for 28 versions, and the next scheduled round is an hour away.
+    for version in 0..40 {
+        put(node, "k", &version.to_string()).await;
+    }
+    run(node, "create").await;
+    run(node, &format!("restore?namespace=photos&at={at}")).await;
+    assert!(has_object(node, "k", "first").await);
+    cluster.stop().await;
+}

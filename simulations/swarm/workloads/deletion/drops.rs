@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::{await_reclaimed, random_body, scatter, with_query};
 use crate::swarm::expectations::{Expected, Operation, expect, send_until_settled};
-use crate::swarm::{Activity, Call, Container, Context, Definition, Feature, Key, Kind, Target};
+use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Kind, Target};
 use crate::world::canaries::Canary;
 
 pub const DROPS: Definition = Definition {
@@ -157,8 +157,7 @@ async fn delete_bucket(context: &Context, number: usize) -> Result<(), String> {
     context.send(region, &key.call(Method::GET).timeout(PAUSE)).await;
     let round_trip = context.now() - started;
     let mut call = Call::delete(format!("/{}", bucket.name)).s3();
-    // Version 1.0.0 ignores the mark that makes an interrupted deletion safe (decision 0054).
-    if context.rng().percent(DISCONNECTS_PERCENT) && !context.plan().has(Feature::Upgrade) {
+    if context.rng().percent(DISCONNECTS_PERCENT) {
         // A disconnect cancels the request at a random step.
         call = call.timeout(round_trip + context.rng().up_to(3 * round_trip));
     }

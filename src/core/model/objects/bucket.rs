@@ -57,7 +57,7 @@ pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
 pub const LIFECYCLE: &str = "lifecycle";
 /// Name of the document with the value of `x-amz-transition-default-minimum-object-size`.
 pub const TRANSITION_SIZE: &str = "transition_size";
-/// Name of the document whose presence marks a deletion in progress. Requires feature level 3.
+/// Name of the document whose presence marks a deletion in progress. Version 1.0.0 ignores it.
 pub const DELETING: &str = "deleting";
 /// Name of the document whose presence enables Object Lock. It holds the [`DefaultRetention`], or
 /// is empty.

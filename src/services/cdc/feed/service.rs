@@ -366,9 +366,10 @@ impl LeaderWorker for ConsumerWorker {
     async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
         let catalog = Arc::clone(&self.feeds.consumers);
         let database = &self.feeds.database;
+        let now = self.feeds.clock.latest_time();
         let refreshing = database
             .blocking
-            .run(move || catalog.refresh_statuses().and_then(|()| catalog.all()));
+            .run(move || catalog.refresh_statuses(now).and_then(|()| catalog.all()));
         self.consumers = refreshing.await?.map_err(external)?;
         Ok(())
     }

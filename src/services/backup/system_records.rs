@@ -7,7 +7,9 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::{
     DNS_DRAINS, RETENTION_CAPS, RetentionCaps, TENANT_NAMES, TenantName, kms_keys,
 };
-use atoll_cluster::tables::iam::{ARCHIVE_REQUEST, AUDIT_HEADS, DELETED_COPIES, SINK_PROGRESS, access_key_record};
+use atoll_cluster::tables::iam::{
+    ARCHIVE_REQUEST, AUDIT_HEADS, DELETED_COPIES, SINK_PROGRESS, access_key_record,
+};
 use atoll_cluster::tables::{merge_handler_record, record_ids};
 use atoll_coordinator::consistency::proxied::record::DEPENDENCIES;
 use atoll_core::format::{access_key, merge_handler, namespace};

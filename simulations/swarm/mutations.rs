@@ -56,6 +56,9 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
 
         // Node and region procedures.
         Mutation::SweepUnknownShards => only(1, 3, &[Feature::RestoreMajority, Feature::ExplicitScheme]),
+        Mutation::WaitForDivergedQuorum | Mutation::DeleteBeforeMerge | Mutation::ReadDivergedReplica => {
+            only(1, 3, &[Feature::RestoreMajority])
+        }
         Mutation::CheckOnlyRows => only(1, 3, &[Feature::ReplaceDisks]),
         Mutation::ApproveEveryStop => only(1, 3, &[Feature::RollingRestarts, Feature::Crashes]),
         Mutation::SettleBeforeRebuild => only(1, 3, &[Feature::ReplaceNodes]),

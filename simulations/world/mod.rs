@@ -16,6 +16,7 @@ pub mod external;
 mod external_client;
 mod gateway;
 pub mod keys;
+mod log_versions;
 mod membership;
 pub mod network;
 mod placement;

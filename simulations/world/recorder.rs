@@ -4,9 +4,9 @@
 //! that two runs of a seed are identical.
 
 use std::cmp::Ordering;
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt::{self, Write as _};
+use std::iter::repeat;
 use std::sync::Arc;
 
 use atoll_core::format::codec::DecodeError;
@@ -26,6 +26,7 @@ use atoll_core::model::time::Hlc;
 use atoll_runtime::env::store::{Family, Update, WriteSet};
 use parking_lot::Mutex;
 
+use super::log_versions::LogVersions;
 use super::raft_state::partition_of_key;
 use super::site::Site;
 use super::time;
@@ -81,7 +82,7 @@ struct State {
     /// evidence until another region receives them.
     rewritten: Vec<(PartitionId, Arc<Commit>)>,
     /// Regions in which a rollback can assign a log position again.
-    rolled_back: BTreeSet<RegionId>,
+    rolled_back: BTreeMap<RegionId, LogVersions>,
     /// The latest term in which each partition had a leader, for multi-node regions.
     terms: BTreeMap<(RegionId, PartitionId), Term>,
     /// Indexes of the Raft entries that any replica of a partition has applied, by leadership.
@@ -350,7 +351,7 @@ impl Recorder {
         for set in sets {
             self.record_resync(site, set);
         }
-        for (family, update) in sets.iter().flat_map(WriteSet::iter) {
+        for (set, (family, update)) in sets.iter().flat_map(|set| repeat(set).zip(set.iter())) {
             let Update::Put { key, value } = update else {
                 continue;
             };
@@ -359,7 +360,7 @@ impl Recorder {
                 Family::Raft if is_dropped(key) => self.reached("replica dropped"),
                 Family::Meta if key == meta::split_level() => self.reached("split committed"),
                 Family::Log if is_redacted_commit(value) => self.check_redaction(site, key, value),
-                Family::Log => self.record_log_entry(site, key, value),
+                Family::Log => self.record_log_entry(site, set, key, value),
                 _ => {}
             }
         }
@@ -374,13 +375,20 @@ impl Recorder {
         let Some((_, original)) = self.state.lock().by_position.get(&position).cloned() else {
             return;
         };
-        if self.state.lock().rolled_back.contains(&site.region) {
-            return;
-        }
-        let mut pairs = redacted.changes.iter().zip(&original.changes);
-        if redacted.origin != original.origin
-            || redacted.last_seq() != original.last_seq()
-            || pairs.any(|(new, old)| !new.is_redacted() && new != old)
+        let matches = |original: &Commit| {
+            let mut pairs = redacted.changes.iter().zip(&original.changes);
+            redacted.origin == original.origin
+                && redacted.last_seq() == original.last_seq()
+                && pairs.all(|(new, old)| new.is_redacted() || new == old)
+        };
+        let is_rewritten = |versions: &LogVersions| versions.any(key, matches);
+        if !matches(&original)
+            && !self
+                .state
+                .lock()
+                .rolled_back
+                .get(&site.region)
+                .is_some_and(is_rewritten)
         {
             self.report_violation(
                 "replicas",
@@ -389,7 +397,7 @@ impl Recorder {
         }
     }
 
-    fn record_log_entry(&self, site: Site, key: &[u8], value: &[u8]) {
+    fn record_log_entry(&self, site: Site, set: &WriteSet, key: &[u8], value: &[u8]) {
         let (key, commit) = match (LogKey::decode(key), self.decode_cached(key, value)) {
             (Ok(key), Ok(commit)) => (key, commit),
             (Err(error), _) | (_, Err(error)) => {
@@ -397,7 +405,7 @@ impl Recorder {
                 return self.report_violation("log", detail);
             }
         };
-        if !site.is_single_node && !self.is_first(site, key, &commit) {
+        if !site.is_single_node && !self.is_first(site, set, key, &commit) {
             return;
         }
         self.event(format_args!(
@@ -455,23 +463,25 @@ impl Recorder {
         }
     }
 
-    /// Stops comparing the logs of a region's replicas, after a majority has lost its latest entries.
+    /// Lets each later incarnation of a region assign log positions again.
     pub fn allow_rewritten_logs(&self, region: RegionId) {
-        self.state.lock().rolled_back.insert(region);
+        self.state.lock().rolled_back.entry(region).or_default();
     }
 
     /// Returns whether this is the region's first write to the log position. Reports a violation if
     /// an earlier write differs.
-    fn is_first(&self, site: Site, key: LogKey, commit: &Arc<Commit>) -> bool {
+    fn is_first(&self, site: Site, set: &WriteSet, key: LogKey, commit: &Arc<Commit>) -> bool {
         let position = (site.region, key.partition, key.index);
-        let (first, known) = match self.state.lock().by_position.entry(position) {
-            Entry::Vacant(position) => {
-                position.insert((site, Arc::clone(commit)));
-                return true;
-            }
-            Entry::Occupied(known) => known.get().clone(),
+        let mut state = self.state.lock();
+        let is_first = !state.by_position.contains_key(&position);
+        let entry = state.by_position.entry(position);
+        let (first, known) = entry.or_insert_with(|| (site, Arc::clone(commit))).clone();
+        let agrees = match state.rolled_back.get_mut(&site.region) {
+            Some(versions) => versions.record(set, key, commit, &known),
+            None => known == *commit,
         };
-        if known != *commit && !self.state.lock().rolled_back.contains(&site.region) {
+        drop(state);
+        if !agrees {
             let partition = key.partition;
             let index = key.index.0;
             let detail = format!(
@@ -481,7 +491,7 @@ impl Recorder {
             self.report_violation("replicas", detail);
             self.state.lock().rewritten.push((partition, Arc::clone(commit)));
         }
-        false
+        is_first
     }
 
     /// Detects a completed resync, which writes the partition state together with the completion

@@ -29,6 +29,7 @@ use crate::namespaces::missed_bindings::MissedBindings;
 use crate::namespaces::settings::Settings;
 use crate::namespaces::{Bindings, Confirmations, Handovers, SettingsStore};
 use crate::request::escrow::{Escrow, Rebalancer};
+use crate::request::lost_writes::LostWrites;
 use crate::request::reader::Reader;
 use crate::request::{Admitter, Executor, ForwardedExecutor, Replicas, Writer};
 use crate::routing::failover::Failover;
@@ -116,8 +117,12 @@ impl Coordinator {
             node.{identity, local_replica, groups, namespaces, peers},
             regions, replicas, sessions, global_quorum, staleness, home_claims);
         let reader = component!(Reader: node.{identity, clock, database, partitions, namespaces, quotas});
+        let covered_nodes = Arc::default();
+        let lost_writes = component!(LostWrites:
+            node.{identity, peers, groups, partitions, local_replica}, raft, covered_nodes);
         let writer = component!(Writer:
-            node.{clock, counters, peers, partitions, namespaces}, handles, leader_writes, replicas);
+            node.{clock, counters, peers, partitions, namespaces},
+            handles, leader_writes, lost_writes, replicas);
         let node_forwarder = component!(NodeForwarder:
             node.{identity, namespaces, tracer, peers}, raft, replicas, global_quorum);
         let gatherer = component!(Gatherer: node.{identity}, replicas, node_forwarder);

@@ -119,7 +119,7 @@ impl ServiceLayer {
         let inspector = component!(Inspector:
             node.{identity, status}, credentials, request_totals, executor, chunk_replicator);
         let inventory = component!(Inventory:
-            node.{identity, database, peers, groups, health_checker, chunks, partitions, conditions},
+            node.{identity, database, peers, groups, health_checker, chunks, partitions, conditions, local_replica},
             raft, local_chunks, encryption, packs, pack_region);
         let obstacles = Arc::default();
         let departure_survey = component!(DepartureSurvey:

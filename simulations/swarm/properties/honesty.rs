@@ -19,7 +19,7 @@ use super::detections::Detections;
 use super::liveness;
 use super::oracle::{Engine, Holdings, Replicas};
 use crate::evidence::Moment;
-use crate::swarm::{Activity, Context, Definition, Feature, Property, losses};
+use crate::swarm::{Activity, Context, Definition, Property, losses};
 use crate::world::World;
 use crate::world::site::Site;
 
@@ -150,14 +150,10 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    fn check(&self, context: &Context, holdings: &Holdings) -> Result<(), String> {
+    fn check(&self, holdings: &Holdings) -> Result<(), String> {
         for &chunk in holdings.needed.keys() {
             self.check_chunk(chunk)
                 .map_err(|problem| format!("{} {problem}", holdings.describe(chunk)))?;
-        }
-        // A majority that was rolled back has no trace of the entries that only another node keeps.
-        if context.plan().has(Feature::RestoreMajority) {
-            return Ok(());
         }
         self.check_rows()
     }
@@ -239,7 +235,7 @@ impl Activity for Honesty {
             };
             for engine in Engine::running_on(world, site) {
                 if let Some(comparison) = histories.compare(context, engine, &report)
-                    && let Err(truth) = comparison.check(context, &holdings[&engine])
+                    && let Err(truth) = comparison.check(&holdings[&engine])
                 {
                     let detail = format!("in {engine}, {truth}, but {site} reports {report:?}");
                     return context.violation(Property::Honesty, detail);

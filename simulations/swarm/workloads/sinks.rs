@@ -6,17 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::model::ids::RegionId;
+use atoll_core::model::ids::{self, PartitionCount, RegionId};
 use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
+use atoll_core::model::partitions::partition_of;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::future::join3;
 use serde_json::Value;
 
 use crate::runner::settings::Settings;
+use crate::swarm::operator::nodes::lost_writes::Recoveries;
 use crate::swarm::{
-    Activity, Call, Container, Context, Definition, Feature, Key, Kind, Level, Outcome, Plan, Property,
-    Target,
+    Activity, Call, Container, Context, Definition, Key, Kind, Level, Outcome, Plan, Property, Target,
 };
 use crate::world::clone::CLONE;
 use crate::world::receiver::{Delivery, Mode, POISON, Receiver};
@@ -165,6 +166,17 @@ async fn replay_periodically(context: &Context) {
     }
 }
 
+/// Returns the regions whose dead letters report a gap in the partition of `key`.
+fn gaps(letters: &[Value], key: &Key, count: PartitionCount) -> Vec<String> {
+    let namespace = key.container.parse().expect("the container has a valid name");
+    let name = ids::Key::new(&key.name).expect("the key is short enough");
+    let suffix = format!("-{}", partition_of(&namespace, &name, count));
+    let regions = letters
+        .iter()
+        .filter_map(|letter| letter["id"].as_str()?.strip_prefix("gap-")?.strip_suffix(&suffix));
+    regions.map(str::to_owned).collect()
+}
+
 /// Checks that the receiver has accepted an event for every acknowledged write of `key`. If `region`
 /// is set, only the deliveries of that region count.
 fn check_delivered(
@@ -172,6 +184,7 @@ fn check_delivered(
     events: &[Event],
     key: &Key,
     region: Option<RegionId>,
+    gaps: &[String],
 ) -> Result<(), String> {
     let name = key.to_string();
     // A replayed event has the current value, so the first attempt identifies the write.
@@ -196,7 +209,13 @@ fn check_delivered(
         }
         let found = unmatched.iter().position(|other| *other == size);
         let is_acknowledged = write.outcome == Outcome::Acknowledged;
-        if is_acknowledged && (size.is_some() || exists) {
+        // A recovery that copies rows loses their log entries. The sender must then report a gap.
+        let is_proxied = context.ledger().may_be_proxied(key, &write);
+        let sender = region.unwrap_or(write.region).to_string();
+        let has_gap = gaps.iter().any(|gap| is_proxied || *gap == sender);
+        if has_gap && is_acknowledged && context.shared::<Recoveries>().may_have_copied(write.sent) {
+            context.reached("sink reported a gap after a rollback");
+        } else if is_acknowledged && (size.is_some() || exists) {
             let index = found.ok_or_else(|| {
                 format!("no event of {key} from {region:?} for {write}: received {sizes:?} and accepted {accepted:?}")
             })?;
@@ -219,13 +238,7 @@ async fn check_container(
     container: &Container,
 ) -> Result<(), String> {
     let remaining = replay(context, container).await?;
-    // A region that has lost its log cannot deliver the events in it, and must report the gap.
-    let may_lose_log =
-        context.plan().has(Feature::RestoreMajority) || context.plan().has(Feature::LoseMajority);
-    if may_lose_log && remaining.iter().any(|letter| letter["key"].is_null()) {
-        context.reached("sink reported a gap after a rollback");
-        return Ok(());
-    }
+    let count = context.world(|world| world.partitions()).await;
     let events = events(receiver);
     let mut regions = vec![None];
     if delivers_in_every_region(context.plan()) && container.placement.is_none() {
@@ -246,7 +259,7 @@ async fn check_container(
         .filter(|key| key.container == container.name)
     {
         for region in &regions {
-            check_delivered(context, &events, key, *region)
+            check_delivered(context, &events, key, *region, &gaps(&remaining, key, count))
                 .map_err(|detail| format!("{detail}, with the dead letters {remaining:?}"))?;
         }
     }

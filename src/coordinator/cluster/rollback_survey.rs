@@ -140,22 +140,32 @@ impl RollbackSurvey {
         if node == self.identity.node {
             return Ok(Some(self.report()));
         }
-        let unreachable = || {
-            RequestError::unavailable(format!(
-                "node {node} is unreachable and may have newer writes: start it, or remove it if it is lost"
-            ))
-        };
-        let connection = raft.client.connection(node).map_err(|_| unreachable())?;
         let region = self.identity.region;
-        let release = self.peers.levels.release_of(&PeerNode { region, node });
-        if release.is_some_and(|release| release.supported < FeatureLevel::V3) {
-            return Ok(None);
-        }
-        let limit = NODE_TIMEOUT.max(NODE_ROUND_TRIPS * connection.round_trip());
-        match query::call(connection.as_ref(), GetRollbackReport.encode(), limit).await {
-            Ok(report) => Ok(Some(report)),
-            Err(RpcError::Call(_)) => Err(unreachable()),
-            Err(RpcError::Decode(error)) => Err(error.into()),
-        }
+        query_report(&self.peers, raft, PeerNode { region, node }).await
+    }
+}
+
+/// Requests the report of another node of this region. Returns `None` if the node runs Atoll 1.0.
+pub(crate) async fn query_report(
+    peers: &PeerRegions,
+    raft: &RaftHandles,
+    peer: PeerNode,
+) -> Result<Option<RollbackReport>, RequestError> {
+    let node = peer.node;
+    let unreachable = || {
+        RequestError::unavailable(format!(
+            "node {node} is unreachable and may have newer writes: start it, or remove it if it is lost"
+        ))
+    };
+    let connection = raft.client.connection(node).map_err(|_| unreachable())?;
+    let release = peers.levels.release_of(&peer);
+    if release.is_some_and(|release| release.supported < FeatureLevel::V3) {
+        return Ok(None);
+    }
+    let limit = NODE_TIMEOUT.max(NODE_ROUND_TRIPS * connection.round_trip());
+    match query::call(connection.as_ref(), GetRollbackReport.encode(), limit).await {
+        Ok(report) => Ok(Some(report)),
+        Err(RpcError::Call(_)) => Err(unreachable()),
+        Err(RpcError::Decode(error)) => Err(error.into()),
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod execution;
 mod executor;
 mod forwarded;
 mod locks;
+pub(crate) mod lost_writes;
 pub(crate) mod reader;
 pub(crate) mod replicas;
 pub mod response;

@@ -18,6 +18,7 @@ use tokio::time::timeout_at;
 
 use crate::request::execution::Execution;
 use crate::request::locks::LockClock;
+use crate::request::lost_writes::LostWrites;
 use crate::request::replicas::Replicas;
 
 /// Submits transactions to partitions, and waits for pending writes.
@@ -31,6 +32,7 @@ pub struct Writer {
     pub handles: Arc<[PartitionHandle]>,
     /// `None` in a single-node region.
     pub(crate) leader_writes: Option<Arc<LeaderWrites>>,
+    pub(crate) lost_writes: Arc<LostWrites>,
     pub replicas: Arc<Replicas>,
 }
 
@@ -46,6 +48,12 @@ impl Writer {
         requirement: WriteRequirement,
     ) -> Result<QueryResult, RequestError> {
         let partition = execution.scope.single_partition();
+        if self.lost_writes.may_undo(partition, transaction) {
+            let recovering = Box::pin(self.lost_writes.wait_until_recovered(partition));
+            let cause = "this region did not recover the writes from before its restart";
+            let recovered = timeout_at(execution.deadline, recovering).await;
+            recovered.map_err(|_| execution.timeout_error(cause))?;
+        }
         if let (Some(reads), Some(node)) = (&self.replicas.read_index, execution.request.origin.node)
             && execution.request.needs_local_apply()
         {

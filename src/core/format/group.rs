@@ -161,6 +161,7 @@ pub enum RecoveryStep {
     /// To the leader of the region group: change the roles of these members.
     AssignRoles(Members),
     /// To the survivor with the best replica of a group: become the group's only voter.
+    /// To a node that has diverged from that survivor: vote only for logs that include the rebuild.
     Rebuild(GroupId, Rebuild),
 }
 

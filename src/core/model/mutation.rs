@@ -170,6 +170,12 @@ pub enum Mutation {
     SkipRecovery,
     /// A follower accepts entries from a leader that is missing entries the follower has committed.
     IgnoreDivergence,
+    /// A leader waits forever for a quorum that needs a diverged replica.
+    WaitForDivergedQuorum,
+    /// A delete commits while a reachable node has a rolled-back write of the same key.
+    DeleteBeforeMerge,
+    /// A diverged replica counts as current once its index reaches the leader's read index.
+    ReadDivergedReplica,
     /// A home region serves requests in a new incarnation without a survey of its nodes.
     SkipRollbackCheck,
     /// A single-node region keeps its incarnation when a peer region is unreachable at startup.

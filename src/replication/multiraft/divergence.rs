@@ -3,8 +3,10 @@
 //! This happens when a majority of a group is restored from a snapshot and elects a leader while
 //! this node is unreachable. The replica may then hold the only copy of acknowledged writes, so the
 //! leader first merges the rows of every partition in the group. The replica is dropped afterwards
-//! and rebuilt from the leader.
+//! and rebuilt from the leader. If every quorum includes a diverged replica, the leader first makes
+//! itself the only voter (decision 0133).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,18 +14,24 @@ use atoll_cluster::health::Conditions;
 use atoll_cluster::state::{GroupTable, PartitionTable, SalvageRequests};
 use atoll_core::format::group::{GroupRequest, GroupResponse, SalvageProgress};
 use atoll_core::format::raft::StoredVote;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::VersionVector;
-use atoll_core::model::consensus::{GroupId, Term};
+use atoll_core::model::consensus::{GroupId, RecoverError, Term};
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::time::Tick;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
+use crate::multiraft::lost_quorum::QuorumRecovery;
 use crate::multiraft::running::RunningGroups;
 use crate::multiraft::teardowns::{ReplicaTeardown, ReplicaTeardowns};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a request proves that its sender is unmerged. Requests repeat every second.
+const REQUEST_LIFETIME_MS: u64 = 3000;
 
 /// Runs both sides of the protocol that merges a diverged replica into the leader's replica.
 pub(super) struct Salvager {
@@ -35,6 +43,9 @@ pub(super) struct Salvager {
     pub(super) table: Arc<PartitionTable>,
     pub(super) salvage: Arc<SalvageRequests>,
     pub(super) conditions: Arc<Conditions>,
+    pub(super) recovery: Arc<QuorumRecovery>,
+    /// The time of each node's latest request for a merge of changes that this leader is missing.
+    pub(super) unmerged: Mutex<BTreeMap<(GroupId, Term, NodeId), Tick>>,
 }
 
 impl Salvager {
@@ -43,14 +54,49 @@ impl Salvager {
     pub(super) async fn resolve_divergences(&self) {
         let diverged = self.teardowns.diverged().into_iter();
         let resolving = diverged.map(|(group, leader)| self.resolve(group, leader));
-        let is_stalled = join_all(resolving).await.contains(&true);
-        let condition = is_stalled.then(|| Condition {
+        let stalls = join_all(resolving).await;
+        let (summary, remedy) = if stalls.contains(&true) {
+            (
+                "writes are blocked until nodes that were restored from snapshots have a quorum to merge newer writes",
+                "Start the unreachable nodes, or run `atoll node recover` if they are lost.",
+            )
+        } else {
+            (
+                "this node may have the only copy of writes that other nodes lost in a rollback",
+                "Keep all nodes running until the writes have been merged.",
+            )
+        };
+        let condition = (!stalls.is_empty()).then(|| Condition {
             subject: Subject::Rows,
             severity: Severity::AtRisk,
-            summary: "writes are blocked until nodes that were restored from snapshots have a quorum to merge newer writes".to_owned(),
-            remedy: "Start the unreachable nodes, or run `atoll node recover` if they are lost. If all nodes are running, run it without node names.".to_owned(),
+            summary: summary.to_owned(),
+            remedy: remedy.to_owned(),
         });
         self.conditions.set("divergence", condition);
+    }
+
+    /// Rebuilds the groups that this node leads and that have no quorum without unmerged replicas.
+    pub(super) async fn unblock_merges(&self) {
+        inject_bug!(WaitForDivergedQuorum, return);
+        for ((group, term), nodes) in self.unmerged_nodes() {
+            if let Err(RecoverError::Interrupted(reason)) =
+                self.recovery.unblock_merges(group, term, nodes).await
+            {
+                let region = self.consensus.region;
+                tracing::info!(%region, %group, %reason, "failed to rebuild a group with diverged replicas; retrying");
+            }
+        }
+    }
+
+    fn unmerged_nodes(&self) -> BTreeMap<(GroupId, Term), BTreeSet<NodeId>> {
+        let now = self.consensus.now();
+        let mut unmerged = self.unmerged.lock();
+        unmerged.retain(|_, received_at| now.millis_since(*received_at) < REQUEST_LIFETIME_MS);
+        let mut nodes = BTreeMap::<_, BTreeSet<NodeId>>::new();
+        for &(group, term, node) in unmerged.keys() {
+            nodes.entry((group, term)).or_default().insert(node);
+        }
+        nodes
     }
 
     /// Returns whether the merge is waiting for a quorum.
@@ -65,6 +111,12 @@ impl Salvager {
         self.teardowns.update(group, |teardown| {
             self.on_response(group, teardown, node, leader, response.as_ref());
         });
+        tracing::debug!(region = %self.consensus.region, %group, ?leader, ?response, "requested a merge");
+        if matches!(response, Some(GroupResponse::Salvage(SalvageProgress::Done))) {
+            self.consensus
+                .lock()
+                .update(group, |group| group.recovery.rebuilder = None);
+        }
         matches!(
             response,
             Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. }))
@@ -169,6 +221,8 @@ impl Salvager {
             return GroupResponse::Salvage(SalvageProgress::Done);
         }
         let now = self.consensus.now();
+        let group = self.consensus.layout().group_of(partition);
+        self.unmerged.lock().insert((group, term, from), now);
         let has_quorum = {
             let state = self.consensus.lock();
             let suspected = state.liveness.suspected(now);

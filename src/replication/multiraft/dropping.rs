@@ -60,6 +60,7 @@ impl ReplicaDropper {
         // These steps mark replicas as leaving, so they must not run concurrently.
         self.leave_unwanted().await;
         self.salvager.resolve_divergences().await;
+        Box::pin(self.salvager.unblock_merges()).await;
         Box::pin(self.leave_outdated()).await;
         let leaving = self.running.get_each(&self.teardowns.leaving()).into_iter();
         join_all(leaving.map(|raft| async move { raft.stop().await })).await;

@@ -11,7 +11,10 @@ use std::time::Duration;
 use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::{FencedNodes, GroupTable, LocalReplica, PeerRegions};
 use atoll_core::format::group::{GroupRequest, GroupResponse, RecoveryStep};
-use atoll_core::model::consensus::{Members, REGION_GROUP, RecoverError, RecoveryPlan, RegionSurvey};
+use atoll_core::model::consensus::{
+    GroupId, LeaderEpoch, Members, REGION_GROUP, RaftIndex, Rebuild, RecoverError, RecoveryPlan,
+    RegionSurvey, Term,
+};
 use atoll_core::model::ids::{Incarnation, NodeId};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::{Clock as _, ClusterClock, Entropy, error_chain};
@@ -85,7 +88,6 @@ impl QuorumRecovery {
         let reports = reports
             .into_iter()
             .map(|report| (report.member, report.replicas.into_iter().collect()));
-        let now = Incarnation::starting_at(self.clock.now(), None);
         let survey = RegionSurvey {
             layout,
             factor: self.consensus.factor,
@@ -94,8 +96,7 @@ impl QuorumRecovery {
             reachable,
             fenced: self.fenced.in_local_region(),
             has_other_regions: !self.peers.is_empty(),
-            // A node that started in the current second may have chosen the next one.
-            earliest: Incarnation(now.0.saturating_add(2)),
+            earliest: self.earliest_incarnation(),
             random: self.entropy.next_u64(),
         };
         let plan = survey.plan(named)?;
@@ -144,6 +145,58 @@ impl QuorumRecovery {
         Ok(plan)
     }
 
+    /// Returns a lower bound for the incarnation of a rebuild. A node that started in the current
+    /// second may have chosen the next one.
+    fn earliest_incarnation(&self) -> Incarnation {
+        let now = Incarnation::starting_at(self.clock.now(), None);
+        Incarnation(now.0.saturating_add(2))
+    }
+
+    /// Makes this node the only voter of a group that it leads in `term`, if every quorum includes
+    /// one of the `diverged` nodes. The group can then commit their merges (decision 0133).
+    pub(super) async fn unblock_merges(
+        &self,
+        group: GroupId,
+        term: Term,
+        mut diverged: BTreeSet<NodeId>,
+    ) -> Result<(), RecoverError> {
+        let leader = self.consensus.local_id;
+        let Some(raft) = self.running.get(group) else {
+            return Ok(());
+        };
+        let status = raft.status();
+        let can_commit = status
+            .members
+            .voters
+            .reached_by_majority(|voter| !diverged.contains(&voter.node));
+        if can_commit || !status.is_leader || status.term != term.0 {
+            return Ok(());
+        }
+        // A node with a surplus replica also requests merges, but has no vote.
+        diverged.retain(|node| status.members.nodes.keys().any(|member| member.node == *node));
+        let earliest = self.earliest_incarnation();
+        let used = term
+            .incarnation()
+            .skip_if_ahead_of(earliest, self.entropy.next_u64());
+        let first = Term::first_of(earliest.max(Incarnation(used.0.saturating_add(1))));
+        let rebuild = Rebuild {
+            epoch: LeaderEpoch {
+                term: first.0,
+                leader,
+            },
+            last_term: Some(term),
+            // An elected leader commits its whole log.
+            keep_through: RaftIndex::END,
+            members: status.members.nodes,
+        };
+        // The diverged nodes go first. No other leader can be elected without their votes.
+        for node in diverged.into_iter().chain([leader.node]) {
+            self.send(node, RecoveryStep::Rebuild(group, rebuild.clone()))
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Changes roles through the leader of the region group, which has a quorum.
     async fn assign_roles(&self, roles: &Members) -> Result<(), RecoverError> {
         let deadline = Instant::now() + STEP_TIMEOUT;
@@ -190,6 +243,9 @@ impl QuorumRecovery {
                     declared.map_err(|error| error_chain(&error))
                 }
                 RecoveryStep::AssignRoles(roles) => self.assign_roles_as_leader(roles).await,
+                RecoveryStep::Rebuild(group, rebuild) if rebuild.epoch.leader != self.consensus.local_id => {
+                    self.rebuilder.await_rebuild(group, rebuild.epoch)
+                }
                 RecoveryStep::Rebuild(group, rebuild) => self.rebuilder.rebuild(group, rebuild).await,
             }
         };

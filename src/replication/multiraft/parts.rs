@@ -224,6 +224,27 @@ impl RaftParts {
             partitions: Arc::clone(&partitions),
             database: self.database.clone(),
         });
+        let rebuilder = Arc::new(Rebuilder {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            teardowns: Arc::clone(&teardowns),
+            partitions: Arc::clone(&partitions),
+            database: self.database.clone(),
+        });
+        let recovery = Arc::new(QuorumRecovery {
+            local_replica: Arc::clone(&self.local_replica),
+            database: self.database.clone(),
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            surveyor: Arc::clone(&surveyor),
+            rebuilder: Arc::clone(&rebuilder),
+            groups: Arc::clone(&self.groups),
+            fenced: Arc::clone(&self.fenced),
+            peers: self.peers,
+            clock: Arc::clone(&self.clock),
+            entropy: Arc::clone(&self.entropy),
+        });
         let salvager = Arc::new(Salvager {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
@@ -232,6 +253,8 @@ impl RaftParts {
             groups: Arc::clone(&self.groups),
             table: Arc::clone(&self.table),
             salvage: self.salvage,
+            recovery: Arc::clone(&recovery),
+            unmerged: Mutex::default(),
             conditions: self.conditions,
         });
         let outdated = Arc::new(OutdatedReplicas {
@@ -248,13 +271,6 @@ impl RaftParts {
             teardowns: Arc::clone(&teardowns),
             directory: Arc::clone(&directory),
             salvager: Arc::clone(&salvager),
-            partitions: Arc::clone(&partitions),
-            database: self.database.clone(),
-        });
-        let rebuilder = Arc::new(Rebuilder {
-            consensus: Arc::clone(&consensus),
-            running: Arc::clone(&running),
-            teardowns: Arc::clone(&teardowns),
             partitions: Arc::clone(&partitions),
             database: self.database.clone(),
         });
@@ -296,20 +312,6 @@ impl RaftParts {
             fenced: Arc::clone(&self.fenced),
             database: self.database.clone(),
             is_initial_member: !self.local.initial_members.is_empty(),
-        });
-        let recovery = Arc::new(QuorumRecovery {
-            local_replica: Arc::clone(&self.local_replica),
-            database: self.database.clone(),
-            consensus: Arc::clone(&consensus),
-            running: Arc::clone(&running),
-            client: Arc::clone(&client),
-            surveyor: Arc::clone(&surveyor),
-            rebuilder: Arc::clone(&rebuilder),
-            groups: Arc::clone(&self.groups),
-            fenced: self.fenced,
-            peers: self.peers,
-            clock: Arc::clone(&self.clock),
-            entropy: Arc::clone(&self.entropy),
         });
 
         let service = GroupService {

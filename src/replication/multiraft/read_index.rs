@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_cluster::state::{GroupTable, PartitionTable, PartitionView};
 use atoll_core::format::group::{GroupRequest, GroupResponse};
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
@@ -38,10 +39,37 @@ impl ReadIndex {
     /// so its readers do not check that it exists.
     pub async fn wait_applied(&self, partition: PartitionId, index: RaftIndex) {
         let is_droppable = partition != SYSTEM_PARTITION;
+        if self.may_have_diverged(partition) {
+            Box::pin(self.wait_for_incarnation(partition)).await;
+        }
         let is_applied = |view: &PartitionView| {
             view.raft_applied >= index || (is_droppable && !self.groups.holds(partition))
         };
         self.table.wait_until(partition, is_applied).await;
+    }
+
+    /// Returns whether the local replica has yet to apply an entry of its leader's incarnation. Its
+    /// indexes may then belong to a history that was rolled back, and prove nothing.
+    fn may_have_diverged(&self, partition: PartitionId) -> bool {
+        inject_bug!(ReadDivergedReplica, return false);
+        let Some((leader, term)) = self.groups.view(partition).leader else {
+            return self.groups.is_dropping(partition) && partition == SYSTEM_PARTITION;
+        };
+        if leader == self.local_node || (partition != SYSTEM_PARTITION && !self.groups.holds(partition)) {
+            return false;
+        }
+        match self.running.of(partition) {
+            Some(group) => !group.has_applied_incarnation(term.incarnation()),
+            None => self.groups.is_dropping(partition),
+        }
+    }
+
+    async fn wait_for_incarnation(&self, partition: PartitionId) {
+        let mut retrier = RetryPolicy::REQUEST.start();
+        // The leader is unknown while the group stops to drop a diverged replica.
+        while self.may_have_diverged(partition) || self.groups.leader(partition).is_none() {
+            retrier.pause().await;
+        }
     }
 
     /// Waits until local reads of the partition reflect every request that completed in the region

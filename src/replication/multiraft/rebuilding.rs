@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::consensus::{GroupId, Rebuild};
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, RaftIndex, RaftNodeId, Rebuild, Term};
 use atoll_runtime::env::store::{Durability, StoreError};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::partition::SnapshotError;
@@ -32,9 +32,7 @@ impl Rebuilder {
         let changed = || format!("Raft group {group} has changed since the plan was computed");
         let raft = self.running.get(group).ok_or_else(changed)?;
         let report = raft.report().await.ok_or_else(changed)?;
-        if rebuild.epoch.leader != self.consensus.local_id
-            || report.last_log.map(|(term, ..)| term) != rebuild.last_term
-        {
+        if report.last_log.map(|(term, ..)| term) != rebuild.last_term {
             return Err(changed());
         }
         let is_scheduled = self.teardowns.update(group, |teardown| {
@@ -51,6 +49,27 @@ impl Rebuilder {
         }
         tokio::spawn(async move { raft.stop().await });
         self.teardowns.wait_until_rebuilt(group).await;
+        Ok(())
+    }
+
+    /// Keeps a diverged replica from electing another leader while its leader rebuilds the group in
+    /// `epoch` (decision 0133).
+    pub(super) fn await_rebuild(&self, group: GroupId, epoch: LeaderEpoch) -> Result<(), String> {
+        let leader = RaftNodeId::from(epoch.leader);
+        let diverged = self.teardowns.diverged();
+        if !diverged
+            .iter()
+            .any(|(id, vote)| *id == group && vote.leader == leader)
+        {
+            return Err(format!(
+                "the replica of Raft group {group} no longer needs a merge"
+            ));
+        }
+        let required = Some((Term(epoch.term), leader, RaftIndex::default()));
+        self.consensus.lock().update(group, |group| {
+            group.recovery.required_log = group.recovery.required_log.max(required);
+            group.recovery.rebuilder = Some(epoch.leader);
+        });
         Ok(())
     }
 

@@ -217,6 +217,7 @@ impl RecoverySurveyor {
             is_finished: true,
             required_log: rejoin.required_log,
             blocked_since: None,
+            rebuilder: None,
         };
         true
     }
@@ -228,7 +229,15 @@ impl RecoverySurveyor {
         let is_overdue = |since: Tick| now.millis_since(since) >= REQUIRED_LOG_TIMEOUT_MS;
         let mut state = self.consensus.lock();
         let mut blocked = BTreeSet::new();
+        let suspected = state.liveness.suspected(now);
         for group in state.groups_mut() {
+            if group
+                .recovery
+                .rebuilder
+                .is_some_and(|leader| suspected.contains(&leader))
+            {
+                group.recovery.blocked_since = None;
+            }
             if group.recovery.blocked_since.is_some_and(is_overdue) {
                 group.recovery.blocked_since = None;
                 blocked.insert(group.id());
@@ -270,6 +279,10 @@ impl RecoverySurveyor {
         report.last_incarnation = report
             .last_incarnation
             .max(in_vector.unwrap_or(report.last_incarnation));
+        let recovery = self.consensus.lock().group(group)?.recovery;
+        if recovery.rebuilder.is_some() {
+            report.dropped_log = report.dropped_log.max(recovery.required_log);
+        }
         if self.teardowns.is_diverged(group) {
             report.exclude_from_quorum();
         }

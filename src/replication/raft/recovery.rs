@@ -9,6 +9,7 @@ use atoll_core::inject_bug;
 use atoll_core::model::consensus::{
     LeaderEpoch, LogPosition, RaftNodeId, ReplicaReport, Term, are_on_different_branches,
 };
+use atoll_core::model::ids::Incarnation;
 use atoll_storage::partition::{
     ReadError, SnapshotError, highest_log_id, read_applied, read_checkpoint, read_position,
 };
@@ -164,6 +165,16 @@ impl Group {
             ));
         }
         Ok(())
+    }
+
+    /// Returns whether the replica has applied an entry of `incarnation` or of a later incarnation.
+    pub(crate) fn has_applied_incarnation(&self, incarnation: Incarnation) -> bool {
+        let is_recent = |(term, ..): LogPosition| term.incarnation() >= incarnation;
+        let applied = self.raft.data_metrics().borrow().last_applied;
+        applied.map(position).is_some_and(is_recent)
+            || self
+                .stored_positions()
+                .is_ok_and(|stored| stored.into_iter().any(is_recent))
     }
 
     /// Returns the checkpoint and each partition's last applied entry. These entries are committed,

@@ -5,6 +5,7 @@
 mod commands;
 mod effects;
 pub mod full_disks;
+pub mod lost_writes;
 mod machines;
 pub mod membership;
 pub mod replacement;

@@ -9,24 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::model::causality::VersionVector;
-use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::ids::{PartitionId, RegionId};
+use atoll_core::model::ids::RegionId;
 use atoll_runtime::env::store::{Durability, Store as _, WriteSet};
 use atoll_storage::PackCatalog;
-use atoll_storage::partition::{read_applied, read_position};
+use bytes::Bytes;
+use futures_util::future::join;
 use parking_lot::Mutex;
 
+use super::lost_writes::{Progress, Recoveries};
 use super::machines::REPLACEMENT_TIME;
 use super::{
-    ATTEMPTS_MAX, Claim, PAUSE, POLL_INTERVAL, Repeated, Steps, commands, in_region, machines, members,
-    membership,
+    ATTEMPTS_MAX, Claim, PAUSE, Repeated, Steps, commands, in_region, machines, members, membership,
 };
-use crate::evidence::Moment;
 use crate::runner::params::DEFAULT_REPLICAS;
 use crate::swarm::properties::oracle::{Engine, Holdings};
 use crate::swarm::workloads::packing;
-use crate::swarm::{Activity, Call, Context, Definition, Feature, Key, losses};
+use crate::swarm::{Activity, Call, Context, Definition, Feature, Key, Level, Property, losses};
 use crate::world::disk::DiskImage;
 use crate::world::external::FileDamage;
 use crate::world::site::Site;
@@ -73,8 +71,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PACKING_TIME: Duration = Duration::from_secs(4);
 /// Percentage of restores in which the intact nodes start later, so that the older state prevails.
 const LATE_START_PERCENT: u64 = 50;
-/// Time after a rollback at which the operator investigates an unfinished merge.
-const MERGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Percentage of restores in which a client uses the intact nodes as soon as they start.
+const EAGER_CLIENT_PERCENT: u64 = 50;
+/// Time in which the nodes of a region detect a node that has started.
+const DETECTION_TIME: Duration = Duration::from_millis(700);
 
 /// Repeats a procedure after which a region may start a new pack catalog.
 struct Rollbacks(Steps);
@@ -82,16 +82,18 @@ struct Rollbacks(Steps);
 #[async_trait]
 impl Activity for Rollbacks {
     async fn run(&self, context: &Context) -> Result<(), String> {
-        tokio::select! {
-            biased;
-            result = Box::pin(repeat_until_merged(context, self.0)) => result?,
-            result = Box::pin(watch_merges(context)) => result?,
-        }
+        Repeated(self.0).run(context).await?;
+        let attempt = || async move { context.shared::<Recoveries>().check_finished(&context.regions()) };
+        context.eventually(attempt).await?;
         let regions = std::mem::take(&mut *context.shared::<RolledBack>().0.lock());
         for region in regions {
             in_region(context, region, Box::pin(claim_targets(context, region))).await?;
         }
         Ok(())
+    }
+
+    fn on_tick(&self, context: &Context, world: &mut World) {
+        context.shared::<Recoveries>().on_tick(context, world);
     }
 
     async fn check(&self, context: &Context) -> Result<(), String> {
@@ -102,96 +104,6 @@ impl Activity for Rollbacks {
         }
         Ok(())
     }
-}
-
-/// A rollback whose writes are back in the region, but possibly only on a diverged replica.
-#[derive(Debug, Clone)]
-struct Merge {
-    region: RegionId,
-    since: Moment,
-    expected: Arc<Progress>,
-}
-
-impl Merge {
-    /// Returns whether every replica in the region has the expected writes.
-    fn is_complete(&self, world: &World) -> bool {
-        for site in world.members_of(self.region) {
-            let disk = Arc::clone(&world.machine(site).disk);
-            for ((_, partition), vectors) in &self.expected.0 {
-                let has_replica =
-                    read_applied(disk.contents(), *partition).is_ok_and(|applied| applied.last.is_some());
-                let has_writes = read_position(disk.contents(), *partition)
-                    .is_ok_and(|position| vectors.iter().all(|vector| position.vector.covers_all(vector)));
-                if has_replica && !has_writes {
-                    return false;
-                }
-            }
-        }
-        true
-    }
-
-    /// The region stays available during the recovery, and a delete cannot affect a missing record.
-    fn excuse_deletes(&self, context: &Context) {
-        context.ledger().excuse(|_, write| {
-            write.region == self.region && write.value.is_none() && write.sent >= self.since
-        });
-    }
-}
-
-/// The unfinished merges. The next rollback does not wait for them.
-#[derive(Default)]
-struct Merges(Mutex<Vec<Merge>>);
-
-async fn repeat_until_merged(context: &Context, steps: Steps) -> Result<(), String> {
-    Repeated(steps).run(context).await?;
-    let attempt = || async move {
-        let pending = context.shared::<Merges>().0.lock().clone();
-        if pending.is_empty() {
-            return Ok(());
-        }
-        Err(format!("some replicas are missing the writes of {pending:?}"))
-    };
-    context.eventually(attempt).await
-}
-
-/// Follows the unfinished merges. Returns only if a command fails.
-async fn watch_merges(context: &Context) -> Result<(), String> {
-    loop {
-        context.sleep(POLL_INTERVAL).await;
-        let pending = context.shared::<Merges>().0.lock().clone();
-        for merge in pending {
-            let region = merge.region;
-            let checked = merge.clone();
-            let is_complete = context.world(move |world| checked.is_complete(world)).await;
-            merge.excuse_deletes(context);
-            if is_complete || !context.regions().contains(&region) {
-                context
-                    .shared::<Merges>()
-                    .0
-                    .lock()
-                    .retain(|other| other.region != region || other.since != merge.since);
-            } else if context.now() >= merge.since + MERGE_TIMEOUT {
-                in_region(context, region, Box::pin(unblock_merge(context, region))).await?;
-            }
-        }
-    }
-}
-
-/// Runs `node recover` without node names if the region reports a merge that has no quorum.
-async fn unblock_merge(context: &Context, region: RegionId) -> Result<(), String> {
-    let health = context.send(region, &Call::get("/health/region")).await;
-    if !health.text().contains("quorum to merge") {
-        return Ok(());
-    }
-    // The plan is rejected while a node is unreachable.
-    let plan = context
-        .send(region, &Call::post("/v1/cluster/nodes/recover"))
-        .await;
-    if plan.status() == Some(200) {
-        commands::recover(context, region, &[]).await?;
-        context.reached("quorum recovered without a lost node");
-    }
-    Ok(())
 }
 
 /// The regions that have yet to claim their targets after a rollback.
@@ -241,46 +153,6 @@ fn delete_foreign_objects(world: &World, region: RegionId) {
     }
 }
 
-/// The version vectors of some nodes' replicas, by placement and partition.
-#[derive(Debug, Default)]
-struct Progress(BTreeMap<(Option<PlacementName>, PartitionId), Vec<VersionVector>>);
-
-impl Progress {
-    fn read(world: &World, sites: &[Site]) -> Self {
-        let mut progress = Self::default();
-        for site in sites {
-            let global = Arc::clone(&world.machine(*site).disk);
-            let placed = global
-                .copies()
-                .into_iter()
-                .map(|(copy, disk)| (Some(copy.name), disk));
-            for (placement, disk) in placed.chain([(None, global)]) {
-                for partition in world.partitions().ids() {
-                    let vector = read_position(disk.contents(), partition).map(|position| position.vector);
-                    progress
-                        .0
-                        .entry((placement, partition))
-                        .or_default()
-                        .extend(vector);
-                }
-            }
-        }
-        progress
-    }
-
-    fn covers(&self, other: &Self) -> bool {
-        other.0.iter().all(|(key, vectors)| {
-            vectors.iter().all(|vector| {
-                self.0
-                    .get(key)
-                    .into_iter()
-                    .flatten()
-                    .any(|ours| ours.covers_all(vector))
-            })
-        })
-    }
-}
-
 /// Kills `victims` if the other members of the `live` regions durably have all their writes.
 fn try_kill(world: &mut World, victims: &[Site], live: &[RegionId]) -> bool {
     let members = live.iter().flat_map(|region| world.members_of(*region));
@@ -321,8 +193,12 @@ async fn kill_when_replicated(context: &Context, victims: &[Site]) -> bool {
     false
 }
 
-/// Waits until each write is on some node of the region, and leaves the rest to [`watch_merges`].
-async fn wait_for_recovery(context: &Context, region: RegionId, since: Moment) -> Result<(), String> {
+async fn read_progress(context: &Context, sites: Vec<Site>) -> Progress {
+    context.world(move |world| Progress::read(world, &sites)).await
+}
+
+/// Waits until each write is on some node of the region, and leaves the rest to [`Recoveries`].
+async fn wait_for_recovery(context: &Context, region: RegionId) -> Result<(), String> {
     let live = context.regions();
     let expected = context
         .world(move |world| {
@@ -345,13 +221,6 @@ async fn wait_for_recovery(context: &Context, region: RegionId, since: Moment) -
     };
     context.eventually(attempt).await?;
     context.shared::<RolledBack>().0.lock().insert(region);
-    let merge = Merge {
-        region,
-        since,
-        expected,
-    };
-    merge.excuse_deletes(context);
-    context.shared::<Merges>().0.lock().push(merge);
     Ok(())
 }
 
@@ -414,6 +283,16 @@ async fn restore_majority(context: &Context, region: RegionId) -> Result<(), Str
         packing::store(context, region, &key, packing::WARM).await?;
     }
     let images = take_snapshots(context, restored.clone()).await;
+    let has_client = context.plan().has(Feature::Records) && context.rng().percent(EAGER_CLIENT_PERCENT);
+    let key = Key::register(
+        "records",
+        &format!("rolled-back-{}", context.now().elapsed().as_millis()),
+    );
+    if has_client {
+        context
+            .write(region, &key, Some(Bytes::from("before")), Level::Local)
+            .await;
+    }
     if is_packing {
         context.sleep(PACKING_TIME).await;
     }
@@ -422,16 +301,47 @@ async fn restore_majority(context: &Context, region: RegionId) -> Result<(), Str
         return Ok(());
     }
     let since = context.now();
+    let writes = read_progress(context, restored).await;
     for &site in &late {
         context.world(move |world| machines::kill(world, site)).await;
     }
     restore(context, images).await;
+    context.shared::<Recoveries>().start(region, since, writes);
     for site in late {
         context.sleep(PAUSE).await;
-        machines::start(context, site).await?;
+        if has_client {
+            Box::pin(start_and_use(context, site, &key)).await?;
+        } else {
+            machines::start(context, site).await?;
+        }
     }
     context.reached("majority restored from snapshots");
-    wait_for_recovery(context, region, since).await
+    wait_for_recovery(context, region).await
+}
+
+/// Starts an intact node. Deletes a key that only the node may have, and reads a key that it is
+/// missing.
+async fn start_and_use(context: &Context, site: Site, rolled_back: &Key) -> Result<(), String> {
+    let key = Key::register(&rolled_back.container, &format!("after-{}", rolled_back.name));
+    context
+        .write(site.region, &key, Some(Bytes::from("after")), Level::Local)
+        .await;
+    machines::start(context, site).await?;
+    context.sleep(DETECTION_TIME).await;
+    let since = context.now();
+    let delete = context.write(site.region, rolled_back, None, Level::Local);
+    let (_, read) = join(delete, context.read(site, &key)).await;
+    let ledger = context.ledger();
+    if let Ok(found) = read
+        && !ledger
+            .history(&key)
+            .iter()
+            .any(|write| ledger.may_be_proxied(&key, write))
+        && let Err(detail) = ledger.check(&key, found.as_ref(), since)
+    {
+        context.violation(Property::Safety, format!("on {site}, {detail}"));
+    }
+    Ok(())
 }
 
 async fn lose_majority(context: &Context, region: RegionId) -> Result<(), String> {
@@ -449,6 +359,7 @@ async fn lose_majority(context: &Context, region: RegionId) -> Result<(), String
         return Ok(());
     }
     let since = context.now();
+    let writes = read_progress(context, lost.clone()).await;
     context.sleep(REPLACEMENT_TIME).await;
     for &site in &lost {
         context
@@ -461,6 +372,7 @@ async fn lose_majority(context: &Context, region: RegionId) -> Result<(), String
             })
             .await;
     }
+    context.shared::<Recoveries>().start(region, since, writes);
     if has_survivor {
         commands::recover(context, region, &lost).await?;
         for &site in &lost {
@@ -468,5 +380,5 @@ async fn lose_majority(context: &Context, region: RegionId) -> Result<(), String
         }
     }
     context.reached("majority of the data directories replaced");
-    wait_for_recovery(context, region, since).await
+    wait_for_recovery(context, region).await
 }

@@ -267,6 +267,22 @@ impl Transaction {
         })
     }
 
+    /// Returns whether a write deletes values without storing a newer value in their place.
+    #[must_use]
+    pub fn removes_values(&self) -> bool {
+        self.writes.iter().any(|write| match &write.operation {
+            Operation::UpdateSet { remove, .. }
+            | Operation::UpdateMap { remove, .. }
+            | Operation::UpdateUpload { remove, .. } => !remove.is_empty(),
+            Operation::DeleteRegister { .. }
+            | Operation::ResetCounter
+            | Operation::DeleteFlag
+            | Operation::RemoveObjectVersion { .. }
+            | Operation::Drop(_) => true,
+            _ => false,
+        })
+    }
+
     /// Returns whether the client chose an idempotency key for the transaction.
     #[must_use]
     pub fn has_explicit_key(&self) -> bool {

@@ -10,7 +10,7 @@ use atoll_core::format::{HeldPartitions, SurveyResult};
 use atoll_core::inject_bug;
 use atoll_core::model::durability::{Check, DurabilityFindings, Elsewhere, Holders, Redundancy};
 use atoll_core::model::health::Subject;
-use atoll_core::model::ids::NodeId;
+use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::{ChunkId, Coding, DiskState, StorageReport};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::records::RowId;
@@ -241,9 +241,10 @@ impl<'a> Census<'a> {
             let unconfirmed = voting
                 .is_empty()
                 .then(|| unconfirmed_replicas(holders.clone(), voters.len()));
+            let unmerged = self.unmerged_replicas(partition).filter(|_| !voting.is_empty());
             let mut data = Redundancy {
                 subject: Subject::Rows,
-                forms: vec![Holders::replicas(holders)],
+                forms: vec![unmerged.unwrap_or_else(|| Holders::replicas(holders))],
                 quorum: Some(Holders {
                     nodes: voting,
                     needed: voters.len() / 2 + 1,
@@ -261,6 +262,20 @@ impl<'a> Census<'a> {
             }
             self.findings.add(&data);
         }
+    }
+
+    /// Returns all replicas as indispensable if a replica that does not follow the leader may have
+    /// the only copy of writes that were rolled back.
+    fn unmerged_replicas(&self, partition: PartitionId) -> Option<Holders> {
+        self.inventory.local_replica.unverified_incarnation(partition)?;
+        let nodes = self
+            .roster
+            .nodes_where(|_, replicas| replicas.held.contains(partition));
+        let current = self
+            .roster
+            .nodes_where(|_, replicas| replicas.current.contains(partition));
+        let needed = nodes.len();
+        (current.len() < needed).then_some(Holders { nodes, needed })
     }
 
     fn pack_inspector(&self) -> PackInspector<'a> {

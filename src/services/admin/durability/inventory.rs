@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_cluster::health::{Conditions, DurabilityCache, HealthChecker};
 use atoll_cluster::rpc::calls::{self, ChunkIdPage, VerifyStored};
 use atoll_cluster::rpc::{Rpc, RpcResult};
-use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::format::{DurabilityRequest, HeldPartitions, NodeDurabilityReport, PeerRequest};
 use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::{NodeId, PartitionId};
@@ -44,6 +44,7 @@ pub struct Inventory {
     pub database: Database,
     pub peers: Arc<PeerRegions>,
     pub groups: Arc<GroupTable>,
+    pub local_replica: Arc<LocalReplica>,
     pub health_checker: Arc<HealthChecker>,
     /// `None` in a single-node region.
     pub raft: Option<RaftHandles>,

@@ -1,0 +1,95 @@
+//! Delays deletes while a reachable node or region has writes that the partition lost in a rollback
+//! (decision 0133). A delete removes only applied values, so the recovery would undo it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::rpc::broadcast;
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_core::inject_bug;
+use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::cluster::PeerNode;
+use atoll_core::model::ids::{Incarnation, NodeId, PartitionId, ReplicaId};
+use atoll_core::model::request::Transaction;
+use atoll_replication::multiraft::RaftHandles;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::cluster::rollback_survey::query_report;
+
+/// Interval between the checks of a delayed delete. Each check can query the other nodes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Finds the lost writes of the unverified partitions that this node leads.
+pub(crate) struct LostWrites {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    /// `None` in a single-node region.
+    pub(crate) raft: Option<RaftHandles>,
+    /// The incarnation in which a partition was found to have all earlier writes of a node.
+    pub(crate) covered_nodes: Arc<Mutex<BTreeMap<(PartitionId, NodeId), Incarnation>>>,
+}
+
+impl LostWrites {
+    /// Returns whether a transaction must call [`Self::wait_until_recovered`] before it commits.
+    pub(crate) fn may_undo(&self, partition: PartitionId, transaction: &Transaction) -> bool {
+        inject_bug!(DeleteBeforeMerge, return false);
+        transaction.removes_values() && self.local_replica.unverified_incarnation(partition).is_some()
+    }
+
+    /// Waits until the partition has the lost writes of all reachable nodes and regions, or has
+    /// another leader. The caller must apply a timeout.
+    pub(crate) async fn wait_until_recovered(&self, partition: PartitionId) {
+        let region = self.identity.region;
+        while self.groups.leader(partition) == Some(self.identity.node) {
+            let Some(incarnation) = self.local_replica.unverified_incarnation(partition) else {
+                return;
+            };
+            let current = ReplicaId { region, incarnation };
+            if self.covers_nodes(partition, current).await
+                && self.covers(partition, current, &self.peers.reachable_changes(partition))
+            {
+                return;
+            }
+            tracing::debug!(%region, %partition, "a delete is waiting for writes that were rolled back");
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether the partition has the changes in `vector` of this region's other incarnations.
+    fn covers(&self, partition: PartitionId, current: ReplicaId, vector: &VersionVector) -> bool {
+        let is_earlier = |dot: &Dot| dot.replica.region == current.region && dot.replica != current;
+        let earlier: VersionVector = vector.iter().filter(is_earlier).collect();
+        self.partitions
+            .read(partition, |view| view.vector.covers_all(&earlier))
+    }
+
+    /// Returns whether the partition has the earlier writes of every node that responds.
+    async fn covers_nodes(&self, partition: PartitionId, current: ReplicaId) -> bool {
+        let Some(raft) = &self.raft else { return true };
+        let ReplicaId { region, incarnation } = current;
+        let staying = raft.router.staying_nodes();
+        let mut nodes = raft.router.reachable_peers();
+        nodes.retain(|node| {
+            staying.contains(node) && self.covered_nodes.lock().get(&(partition, *node)) != Some(&incarnation)
+        });
+        let queries = broadcast(nodes, |node| {
+            query_report(&self.peers, raft, PeerNode { region, node })
+        });
+        let mut covers_all = true;
+        for (node, response) in queries.all().await {
+            let Ok(Some(report)) = response else { continue };
+            let mut vectors = report.vectors.iter().filter(|(id, _)| *id == partition);
+            if !vectors.all(|(_, vector)| self.covers(partition, current, vector)) {
+                covers_all = false;
+            } else if !report.applying.contains(&partition) {
+                self.covered_nodes.lock().insert((partition, node), incarnation);
+            }
+        }
+        covers_all
+    }
+}

@@ -120,6 +120,13 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::RewrapOnlyInMemory | Mutation::AdoptMistakenRootKey | Mutation::EncryptOnlyValues => {
             only(1, 1, &[Feature::Encryption])
         }
+        Mutation::AppendChunkPlaintext => only(1, 1, &[Feature::Encryption]),
+        Mutation::StoreShardPlaintext => only(1, 3, &[Feature::Encryption, Feature::ErasureCoding]),
+        Mutation::IgnoreDataKeyCopy => only(1, 3, &[Feature::Encryption, Feature::LoseMajority]),
+        Mutation::ConfirmForUnreachableNodes => only(1, 3, &[Feature::AccessKeys, Feature::Partitions]),
+        Mutation::FailKmsWriteDuringElection => only(1, 3, &[Feature::Sse]),
+        Mutation::DeliverFromClone => only(1, 1, &[Feature::Clones, Feature::Sinks]),
+        Mutation::ChangeDeliveryIds => only(1, 1, &[Feature::Sinks, Feature::Upgrade, Feature::Crashes]),
         Mutation::IgnoreBucketEncryption => only(1, 1, &[Feature::Sse]),
         Mutation::IgnoreCustomerKey => only(1, 1, &[Feature::Sse]),
         Mutation::SkipKmsConfirmation => only(2, 1, &[Feature::KmsKeys, Feature::Partitions]),

@@ -3,18 +3,15 @@
 //! Writes take time and can stall, fail, run out of space or be torn by a crash. A write with an
 //! unknown outcome is reported to the recorder when it becomes visible in the store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::digest::{DigestKey, decode_sum, encode_sum};
-use atoll_core::format::keys::{KeyRange, RowKey};
+use atoll_core::format::keys::KeyRange;
 use atoll_core::model::cluster::placement::CopyId;
-use atoll_core::model::ids::Key;
-use atoll_core::model::partitions::{DigestSum, RowHasher, hashed_part};
-use atoll_core::model::records::RecordType;
+use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{
-    Durability, Family, ReserveShare, Store, StoreError, StoreView, Update, Visit, WriteSet,
+    Durability, Family, ReserveShare, Store, StoreError, StoreView, Visit, WriteSet,
 };
 use atoll_storage::{ChunkMemory, FailedWrite, MemoryShards, MemoryStore};
 use bytes::Bytes;
@@ -25,14 +22,12 @@ use super::placement::PlacementDirectory;
 use super::raft_state::RaftAudit;
 use super::recorder::{Events, Recorder};
 use super::site::Site;
+use super::stray_rows::StrayRows;
 use super::time;
 use super::traps::{Effect, Trap, WritePoint};
 use super::volume::VolumeCondition;
 use crate::evidence::Moment;
 use crate::rng::Rng;
-
-/// Marker in the keys of injected stray rows.
-const STRAY: &str = "stray-";
 
 /// Disk latencies.
 #[derive(Debug, Clone, Copy)]
@@ -62,12 +57,8 @@ struct State {
     /// the end of the tick.
     is_powered_off: bool,
     generation_seen: u64,
-    /// Number of stray rows injected.
-    stray_rows: u64,
-    /// Number of stray rows removed since the process started.
-    stray_rows_removed: u64,
-    /// Keys of stray rows whose next deletion is acknowledged but silently lost.
-    stuck_rows: BTreeSet<Vec<u8>>,
+    /// The cipher of the latest process.
+    cipher: Option<Arc<Cipher>>,
 }
 
 /// A node's disk, which persists across restarts.
@@ -78,6 +69,7 @@ pub struct SimDisk {
     pub shards: Arc<MemoryShards>,
     pub remnants: Mutex<Remnants>,
     state: Mutex<State>,
+    pub(super) stray_rows: Mutex<StrayRows>,
     pub(super) condition: Mutex<VolumeCondition>,
     pub(super) placements: Mutex<PlacementDirectory>,
     pub(super) rng: Rng,
@@ -115,6 +107,7 @@ impl SimDisk {
             shards: Arc::new(MemoryShards::with_latency(speed.write + speed.sync)),
             remnants: Mutex::default(),
             state: Mutex::default(),
+            stray_rows: Mutex::default(),
             condition: Mutex::default(),
             placements: Mutex::default(),
             rng,
@@ -131,6 +124,16 @@ impl SimDisk {
     /// Returns the stored object chunks.
     pub fn chunks(&self) -> Arc<ChunkMemory> {
         Arc::clone(&self.chunks)
+    }
+
+    /// Sets the cipher of the chunks and shards of all engines.
+    pub(super) fn set_cipher(&self, cipher: Option<&Arc<Cipher>>) {
+        self.state.lock().cipher = cipher.cloned();
+        self.chunks.set_cipher(cipher.cloned());
+        self.shards.set_cipher(cipher.cloned());
+        for copy in self.copies().values() {
+            copy.set_cipher(cipher);
+        }
     }
 
     /// Takes over the chunks and shards of `previous`.
@@ -170,6 +173,7 @@ impl SimDisk {
             let disk = Self::new(self.site, self.speed, rng, Recorder::new(Events::Dropped));
             let state = self.state.lock();
             disk.set_condition(self.condition());
+            disk.set_cipher(state.cipher.as_ref());
             disk.stall_until(state.stalled_until);
             if state.is_full {
                 disk.mark_full();
@@ -237,89 +241,6 @@ impl SimDisk {
         for copy in self.copies().values() {
             copy.clear_full();
         }
-    }
-
-    /// Injects a stray row by copying an existing row to a new key. The node must be down.
-    ///
-    /// If `is_in_digest` is set, the partition digest includes the row. If `is_stuck` is set, the
-    /// first deletion of the row has no effect.
-    pub fn add_stray_row(&self, is_in_digest: bool, is_stuck: bool) {
-        let rows = self.all(Family::Rows);
-        let is_register = |key: &RowKey| {
-            let record = &key.row.record;
-            record.record_type == RecordType::Register && !record.namespace.is_system()
-        };
-        let found = rows.iter().rev().find_map(|(key, row)| {
-            let key = RowKey::decode(key).ok().filter(is_register)?;
-            Some((key, row))
-        });
-        let Some((template, row)) = found else { return };
-        let partition = template.partition;
-        let mut id = template.row;
-        // Reuse the hash tag to stay in the same partition. Make the key unique to this node, so
-        // that a majority never has the same stray row.
-        let tag = hashed_part(id.record.key.as_str());
-        let number = {
-            let mut state = self.state.lock();
-            state.stray_rows += 1;
-            state.stray_rows
-        };
-        let key = format!("{{{tag}}}{STRAY}{}-{number}", self.site.node);
-        id.record.key = Key::new(&key).expect("the key is within the length limit");
-        let key = RowKey::encode(partition, &id);
-        let mut set = WriteSet::new();
-        set.put(Family::Rows, &key, row);
-        if is_in_digest {
-            let hasher = RowHasher::default();
-            let leaf = hasher.leaf(&key);
-            let digest = DigestKey { partition, leaf }.encode();
-            let before = self
-                .memory
-                .get(Family::Meta, &digest)
-                .ok()
-                .flatten()
-                .map(|sum| decode_sum(&sum).expect("the stored digest is valid"));
-            let sum = before.unwrap_or_default().0.wrapping_add(hasher.row(&key, row).0);
-            set.put(Family::Meta, &digest, &encode_sum(DigestSum(sum)));
-        }
-        // The injection fails if the disk is full.
-        if self.memory.write(&[set], Durability::Synced).is_ok() {
-            self.recorder
-                .event(format_args!("injected a stray row on {}", self.site));
-            self.recorder.reached("stray row");
-            self.state.lock().stuck_rows.extend(is_stuck.then_some(key));
-        }
-    }
-
-    /// Returns the number of stray rows actually removed since the process started.
-    pub fn stray_rows_removed(&self) -> u64 {
-        self.state.lock().stray_rows_removed
-    }
-
-    /// Counts deletions of stray rows and returns the write without the deletions of stuck rows.
-    /// Returns `None` if the write deletes no stray row.
-    fn filter_stray_deletes(&self, sets: &[WriteSet]) -> Option<WriteSet> {
-        let is_stray = |family: Family, key: &[u8]| {
-            family == Family::Rows && key.windows(STRAY.len()).any(|part| part == STRAY.as_bytes())
-        };
-        let all = || sets.iter().flat_map(WriteSet::iter);
-        all().find(|(family, op)| matches!(op, Update::Delete { key } if is_stray(*family, key)))?;
-        let mut state = self.state.lock();
-        let mut set = WriteSet::new();
-        for (family, update) in all() {
-            match update {
-                Update::Put { key, value } => set.put(family, key, value),
-                Update::DeleteRange { from, to } => set.delete_range(family, from, to),
-                Update::Delete { key } if state.stuck_rows.remove(key) => {
-                    self.recorder.reached("removal of a stray row lost");
-                }
-                Update::Delete { key } => {
-                    state.stray_rows_removed += u64::from(is_stray(family, key));
-                    set.delete(family, key);
-                }
-            }
-        }
-        Some(set)
     }
 
     /// Blocks writes until `moment`.
@@ -398,10 +319,10 @@ impl SimDisk {
     /// of the deferred writes survives.
     pub fn crash(&self) -> CrashedWrite {
         self.placements.lock().lose_power();
+        self.stray_rows.lock().removed = 0;
         let (unsynced, landed, deferred) = {
             let mut state = self.state.lock();
             state.failure = None;
-            state.stray_rows_removed = 0;
             state.is_powered_off = false;
             let deferred = std::mem::take(&mut state.deferred);
             (state.unsynced.take(), state.landed.take(), deferred)

@@ -9,16 +9,18 @@ use std::time::Duration;
 
 use atoll_auth::AuthKey;
 use atoll_cluster::metadata::AccessRules;
-use atoll_core::config::ClusterConfig;
+use atoll_core::config::{ClusterConfig, DiskConfig};
+use atoll_core::model::objects::Tier;
 use atoll_crypto::Cipher;
 use atoll_node::{ActiveDataKey, KeyDirectories, KeyError, KeyFiles};
 use atoll_runtime::supervision::Supervisor;
 use atoll_services::admin::EncryptionAdmin;
-use atoll_storage::DATA_KEY_FILE;
+use atoll_storage::{DATA_KEY_COPY, DATA_KEY_FILE};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use super::disk::SimDisk;
 use super::process::Machine;
 
 /// Duration of the write of a key file. The file is replaced halfway through.
@@ -85,6 +87,20 @@ impl Keys {
         self.files.fails_next_write.store(true, Ordering::Relaxed);
     }
 
+    /// Removes the wrapped data key. An object disk that has survived keeps a copy.
+    fn on_data_directory_lost(&self, disk: &Arc<SimDisk>) {
+        self.files.is_encrypted.store(false, Ordering::Relaxed);
+        let mut contents = self.files.contents.lock();
+        if let Some(wrapped) = contents.remove(Path::new(DATA_KEY_FILE)) {
+            contents.insert(DATA_KEY_COPY.into(), wrapped);
+        }
+        let is_empty = |disk: &Arc<SimDisk>| disk.chunks().ids().is_empty() && disk.shards.ids().is_empty();
+        if disk.with_copies().iter().all(is_empty) {
+            contents.remove(Path::new(DATA_KEY_COPY));
+            *self.data_key.lock() = None;
+        }
+    }
+
     /// Copies the files for another machine.
     pub(super) fn duplicate(&self) -> Self {
         let copy = Self::default();
@@ -130,16 +146,19 @@ pub(super) async fn unlock(machine: &Machine, supervisor: &Supervisor) {
         Ok(None)
     );
     if is_empty {
-        keys.files.contents.lock().remove(Path::new(DATA_KEY_FILE));
-        keys.files.is_encrypted.store(false, Ordering::Relaxed);
-        *keys.data_key.lock() = None;
+        keys.on_data_directory_lost(&machine.disk);
     }
     let directories = KeyDirectories {
         files: Arc::<Files>::clone(&keys.files),
         data: PathBuf::new(),
         certificates: PathBuf::new(),
     };
-    let started = ActiveDataKey::start(cluster, site.region, &directories, &[], supervisor).await;
+    let disks = [DiskConfig {
+        path: PathBuf::new(),
+        class: Tier::Hot,
+        is_draining: false,
+    }];
+    let started = ActiveDataKey::start(cluster, site.region, &directories, &disks, supervisor).await;
     let fingerprint = || keys.cipher().map(|cipher| cipher.fingerprint().to_owned());
     let previous = fingerprint();
     let recorder = &machine.fabric.recorder;
@@ -153,5 +172,6 @@ pub(super) async fn unlock(machine: &Machine, supervisor: &Supervisor) {
             format!("{site} has replaced the key of its existing data"),
         );
     }
+    machine.disk.set_cipher(keys.cipher().as_ref());
     keys.files.is_encrypted.store(true, Ordering::Relaxed);
 }

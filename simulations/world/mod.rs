@@ -25,6 +25,7 @@ pub mod raft_state;
 pub mod receiver;
 pub mod recorder;
 pub mod site;
+mod stray_rows;
 pub mod time;
 pub mod traps;
 pub mod volume;

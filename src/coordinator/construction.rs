@@ -144,7 +144,8 @@ impl Coordinator {
             regions, replicas, sessions, guarantees, node_forwarder, gatherer);
         let settings_store = component!(SettingsStore: node.{clock, database, namespaces}, handles, replicas);
         let confirmations = component!(Confirmations:
-            node.{identity, clock, peers, groups, partitions}, handles, raft, regions, replicas, sessions);
+            node.{identity, clock, peers, groups, partitions, database},
+            handles, raft, regions, replicas, sessions);
         let unchecked = Arc::default();
         let buckets = component!(Buckets:
             node.{namespaces}, regions, settings_store, confirmations, unchecked);

@@ -138,6 +138,10 @@ impl PeerRequestHandler for PeerHandler {
                     let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);
                     calls::ConfirmSettings::respond(&confirming.await)
                 }
+                PeerRequest::ConfirmDurably(change, timeout) => {
+                    let confirming = self.confirmations.on_confirm_durably(&from, &change, timeout);
+                    calls::ConfirmDurably::respond(&confirming.await)
+                }
                 PeerRequest::Vote { subject, proposal } => {
                     let executor = self.executor.as_ref();
                     let voting = self

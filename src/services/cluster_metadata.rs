@@ -72,9 +72,10 @@ impl ClusterMetadata {
         let kms_keys = component!(KmsKeys:
             node.{database, clock, namespaces, access, conditions, counters},
             regions, settings_store, confirmations, executor, create_lock);
+        let refreshes = Arc::default();
         let access_keys = component!(AccessKeyAdmin:
             node.{identity, clock, peers, groups, access, authorizer, conditions, namespaces, partitions},
-            replicas, sessions, confirmations, iam);
+            replicas, sessions, confirmations, iam, refreshes);
         let audit_heads = component!(AuditHeadPublisher: node.{identity, clock, database}, replicas, iam);
         let shares = Arc::default();
         let bandwidth = component!(BandwidthAllocator: node.{identity, peers, namespaces}, raft, shares);

@@ -26,7 +26,7 @@ use crate::admin::{
     ConfigProvider, DepartureSurvey, Departures, EncryptionAdmin, Inspector, Inventory, NodeAdmin,
     PlacementAdmin, RegionAdmin, ReplicationAdmin,
 };
-use crate::backup::{BackupIo, BackupService, ColdClaim, Jobs};
+use crate::backup::{BackupIo, BackupService, CloneDetector, ColdClaim, Jobs};
 use crate::cdc::RegionLog;
 use crate::cdc::feed::Feeds;
 use crate::cdc::sink::{SinkConnector, SinkService};
@@ -148,12 +148,13 @@ impl ServiceLayer {
         let feeds = component!(Feeds:
             node.{access, scope, namespaces, consumers, health, identity, clock, database, groups},
             log, iam, retention, frontier, placement, executor);
+        let backups = backup_service(cluster, node, metadata, coordinator, &placement_admin, parts);
+        let clones = Arc::new(CloneDetector::new(&backups));
         let configs = cluster.sinks.clone();
         let connector = Arc::clone(&parts.sinks);
         let sinks = component!(SinkService:
             node.{namespaces, consumers, counters, identity, clock, groups, partitions},
-            configs, connector, log, iam, admitter, objects, placement);
-        let backups = backup_service(cluster, node, metadata, coordinator, &placement_admin, parts);
+            configs, connector, clones, log, iam, admitter, objects, placement);
         Self {
             inspector,
             inventory,

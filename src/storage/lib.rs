@@ -26,7 +26,8 @@
 //! - `identity`, `fingerprint`, `permissions`: checks of the data directory.
 //! - `partition`: entries, logs, snapshots, resyncs, scrubbing and indexes.
 //! - `group_split`, `group_rebuild`: rewrites of the stored state of Raft groups.
-//! - `disks`, `chunks`, `shards`, `compression`, `pack_catalog`: object data and its location.
+//! - `disks`, `chunks`, `shards`, `read_at`, `compression`, `pack_catalog`: object data and its
+//!   location.
 //! - `node_chunks`, `chunk_*`, `new_references`, `missing_manifests`, `quarantine`,
 //!   `verify_chunks`: reference tracking and garbage collection.
 //!
@@ -81,6 +82,7 @@ mod pack_catalog;
 pub mod partition;
 pub mod permissions;
 mod quarantine;
+mod read_at;
 #[cfg(any(test, feature = "rocksdb"))]
 #[doc(hidden)]
 pub mod rocks;

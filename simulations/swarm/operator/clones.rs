@@ -70,6 +70,22 @@ async fn delete_everything(context: &Context, gateway: &Gateway, region: RegionI
     join_all(commands).await;
 }
 
+/// Checks that the clone has sent no event, provided that it could read the owners of its targets.
+async fn check_sinks(context: &Context) {
+    if context.plan().has(Feature::ExternalFaults) {
+        return;
+    }
+    let deliveries = context
+        .world(|world| world.machine(world.sites()[0]).receiver.deliveries())
+        .await;
+    if let Some(delivery) = deliveries.iter().find(|delivery| delivery.sender == CLONE) {
+        context.violation(
+            Property::Safety,
+            format!("a clone sent the event {}", delivery.id),
+        );
+    }
+}
+
 struct Clones;
 
 #[async_trait]
@@ -113,6 +129,7 @@ impl Activity for Clones {
             context.sleep(TIMEOUT).await;
         }
         context.world(World::stop_clone).await;
+        check_sinks(context).await;
         let changes = context.world(|world| world.external().changes()).await;
         if let Some(change) = changes.iter().find(|change| change.sender == CLONE) {
             context.violation(

@@ -120,21 +120,16 @@ impl Credentials {
         let call = if context.rng().percent(S3_PERCENT) {
             self.s3_read()
         } else {
-            self.native_read()
+            // Even an isolated node serves this read.
+            self.native_read().header("atoll-consistency", "eventual")
         };
         let mut replies = Vec::new();
         for site in members(context, vec![region]).await {
             replies.push(context.send(site, &call));
         }
         let mut replies = join_all(replies).await;
-        // Nodes verify keys locally, so a node that was unreachable accepts a key until it catches up.
-        let tolerated = if expected == Access::Denied {
-            replies.len().saturating_sub(1) / 2
-        } else {
-            0
-        };
         replies.retain(|reply| Access::of(reply).is_some_and(|access| access != expected));
-        if let Some(reply) = replies.get(tolerated) {
+        if let Some(reply) = replies.first() {
             context.violation(
                 Property::Honesty,
                 format!("access with key {} must be {expected:?}: {reply}", self.id),

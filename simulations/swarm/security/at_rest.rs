@@ -9,6 +9,7 @@ use atoll_crypto::{Cipher, KeyBytes, random};
 use atoll_runtime::env::store::Family;
 use atoll_storage::internals::Codec;
 use axum::http::Method;
+use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use futures_util::future::join;
 use serde_json::json;
@@ -36,6 +37,8 @@ const MARKER: &str = "hidden-at-rest";
 const PAUSE: Duration = Duration::from_secs(4);
 /// Probability of each mishap in a rotation.
 const MISHAP_PERCENT: u64 = 25;
+/// Length of the plaintext that is searched for in each file. A match by chance is negligible.
+const SAMPLE_BYTES: usize = 16;
 
 fn line(key: &KeyBytes) -> String {
     format!("{}\n", HEXLOWER.encode(key))
@@ -129,6 +132,37 @@ async fn write_markers(context: &Context) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that no file contains the start of its plaintext.
+fn check_files(context: &Context, plaintexts: &[Bytes], files: &[Bytes], place: &str) {
+    for (plaintext, file) in plaintexts.iter().zip(files) {
+        if let Some(sample) = plaintext.first_chunk::<SAMPLE_BYTES>()
+            && file.windows(SAMPLE_BYTES).any(|part| part == sample)
+        {
+            context.violation(Property::Safety, format!("{place} contains its plaintext"));
+        }
+    }
+}
+
+/// Checks that a node's chunks and shards are encrypted.
+fn check_object_data(context: &Context, world: &World, site: Site) {
+    for disk in world.machine(site).disk.with_copies() {
+        let chunks = disk.chunks();
+        check_files(
+            context,
+            &chunks.contents(),
+            &chunks.files(),
+            &format!("a chunk on {site}"),
+        );
+        let shards = &disk.shards;
+        check_files(
+            context,
+            &shards.contents(),
+            &shards.files(),
+            &format!("a shard on {site}"),
+        );
+    }
+}
+
 /// Encodes a node's entries as the RocksDB store does, and checks that the result hides the marker
 /// and keeps the order of the keys. The simulated disk itself holds the logical entries.
 fn check_stored_form(context: &Context, world: &World, site: Site) {
@@ -202,7 +236,10 @@ impl Activity for AtRest {
             context.eventually(|| check_root_key(context, site)).await?;
             let reporter = context.clone();
             context
-                .world(move |world| check_stored_form(&reporter, world, site))
+                .world(move |world| {
+                    check_stored_form(&reporter, world, site);
+                    check_object_data(&reporter, world, site);
+                })
                 .await;
         }
         let reporter = context.clone();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::store::Family;
 use axum::http::Method;
 
@@ -28,6 +29,8 @@ pub(super) const HEADER: &str = "x-amz-server-side-encryption";
 /// Prefix of the names of SSE-C objects.
 const CUSTOMER: &str = "customer-keyed";
 const PAUSE: Duration = Duration::from_millis(1500);
+/// Time for which the leader of the system partition is frozen. Exceeds the time of an election.
+const FREEZE: Duration = Duration::from_secs(3);
 const KEYS_PER_REGION: u64 = 2;
 
 /// An SSE-C key and its MD5, both in Base64.
@@ -139,6 +142,36 @@ impl Activity for Sse {
                 );
             }
         }
+        Ok(())
+    }
+
+    /// Checks that the verification of a KMS key waits for an election.
+    async fn drill(&self, context: &Context) -> Result<(), String> {
+        let region = context.random_region();
+        let freeze_leader = move |world: &mut World| {
+            let mut members = world.members_serving().ok()?;
+            members.retain(|(site, _)| site.region == region);
+            members.sort_by_key(|(_, engine)| !engine.groups.leads(SYSTEM_PARTITION));
+            let [(leader, _), (follower, _), _, ..] = members[..] else {
+                return None;
+            };
+            world.freeze(leader, world.now() + FREEZE);
+            Some(follower)
+        };
+        let Some(follower) = context.world(freeze_leader).await else {
+            return Ok(());
+        };
+        let call = Key::object(BUCKET, "during-election")
+            .call(Method::PUT)
+            .body(MARKER);
+        let reply = context.send(follower, &call).await;
+        if reply.text().contains("KMS key") {
+            return Err(format!("an SSE-KMS write did not wait for an election: {reply}"));
+        }
+        if reply.is_success() {
+            context.reached("SSE-KMS object written during an election");
+        }
+        context.sleep(FREEZE).await;
         Ok(())
     }
 

@@ -266,12 +266,20 @@ async fn check_container(
     Ok(())
 }
 
-/// Checks that a receiver that discards duplicates by their ID loses no event, even to a clone.
+/// Checks that a receiver that discards duplicates by their ID loses no event, even to a clone, and
+/// accepts no event twice.
 fn check_ids(context: &Context, receiver: &Receiver) -> Result<(), String> {
     let events: Vec<Event> = receiver.deliveries().into_iter().map(Event::parse).collect();
     let mut first_attempts: BTreeMap<&str, &Event> = BTreeMap::new();
+    let mut formats = BTreeMap::new();
     for event in &events {
         let delivery = &event.delivery;
+        let change = (&delivery.key, &event.origin, &event.timestamp);
+        let earlier = *formats.entry(change).or_insert(delivery);
+        // One change can cause several notifications, whose IDs differ only in an index.
+        if delivery.sender != CLONE && earlier.id.split(':').count() != delivery.id.split(':').count() {
+            return Err(format!("{delivery:?} had the ID {} before", earlier.id));
+        }
         let first = *first_attempts.entry(delivery.id.as_str()).or_insert(event);
         if first.delivery.key != delivery.key || first.timestamp != event.timestamp {
             return Err(format!("{delivery:?} reuses the ID of {:?}", first.delivery));

@@ -50,6 +50,8 @@ define_rpcs! {
     RelayHttp(sealed: Bytes) -> RelayOutcome = PeerRequest::Relay(sealed);
     ConfirmSettings(change: SessionToken, timeout: Duration) -> Result<(), ()> =
         PeerRequest::ConfirmSettings { change, timeout };
+    ConfirmDurably(change: SessionToken, timeout: Duration) -> Result<bool, ()> =
+        PeerRequest::ConfirmDurably(change, timeout);
     CastVote(subject: String, proposal: Proposal) -> RpcResult<Vote> =
         PeerRequest::Vote { subject, proposal };
     ServeBarrier(request: BarrierRequest) -> RpcResult<Frontier> = PeerRequest::Barrier(Box::new(request));

@@ -38,6 +38,9 @@ pub const SINK_PROGRESS: SystemTable<(SinkName, RegionId), SinkProgress> =
         format!("{sink}/{region}")
     });
 
+/// The time of the first change whose delivery ID includes its timestamp. Written at feature level 3.
+pub const SINK_ID_CUTOVER: SystemTable<(), WallTime> = SystemTable::singleton("sink-id-cutover");
+
 /// The tenants that have opened a feed.
 pub const FEED_USERS: SystemTable<FeedUser, FeedUser> = SystemTable::new("feed-user:", |user: &FeedUser| {
     format!("{}/{}", user.tenant, user.generation.0)

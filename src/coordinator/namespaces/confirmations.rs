@@ -1,20 +1,24 @@
 //! Waits until other nodes and regions enforce a settings change (decision 0054).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
 use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::SessionToken;
-use atoll_core::model::cluster::PeerNode;
+use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_replication::multiraft::RaftHandles;
 use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::env::store::{Durability, WriteSet};
 use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
 use atoll_runtime::wait::{RetryPolicy, retry};
+use atoll_storage::Database;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 
@@ -27,6 +31,17 @@ const SYSTEM: PartitionScope = PartitionScope::Partition(SYSTEM_PARTITION);
 /// can skip a failed node soon after the failure detector suspects that node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The state of a change in one region (decision 0137).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Enforcement {
+    /// Every node enforces the change, even after a crash.
+    Complete,
+    /// A live node has yet to apply the change.
+    Pending,
+    /// A node cannot confirm the change, usually because the node is unreachable.
+    Unconfirmed,
+}
+
 /// Requests confirmations of settings changes, and handles such requests from peers.
 pub struct Confirmations {
     pub identity: NodeIdentity,
@@ -34,6 +49,7 @@ pub struct Confirmations {
     pub peers: Arc<PeerRegions>,
     pub groups: Arc<GroupTable>,
     pub partitions: Arc<PartitionTable>,
+    pub database: Database,
     /// Indexed by partition ID.
     pub handles: Arc<[PartitionHandle]>,
     /// `None` in a single-node region.
@@ -100,16 +116,96 @@ impl Confirmations {
         let _ = timeout_at(deadline, confirming.all()).await;
     }
 
-    /// Returns the reachable regions in which a live node may not have applied the system records
-    /// that the token `change` covers.
-    pub async fn lagging_regions(&self, change: &SessionToken, deadline: Instant) -> Vec<RegionId> {
-        let mut regions = self.regions.all();
-        regions.retain(|region| self.is_reachable(*region));
-        let confirming = broadcast(regions, |region| async move {
-            let confirmed = timeout_at(deadline, self.confirm_in(region, change, deadline)).await;
-            (confirmed != Ok(Ok(()))).then_some(region)
+    /// Returns how far each region enforces the system records that the token `change` covers.
+    pub async fn enforcement(
+        &self,
+        change: &SessionToken,
+        deadline: Instant,
+    ) -> BTreeMap<RegionId, Enforcement> {
+        let confirming = broadcast(self.regions.all(), |region| async move {
+            if !self.is_reachable(region) {
+                return Enforcement::Unconfirmed;
+            }
+            match timeout_at(deadline, self.confirm_durably_in(region, change, deadline)).await {
+                Ok(Ok(true)) => Enforcement::Complete,
+                Ok(Ok(false)) => Enforcement::Unconfirmed,
+                _ => Enforcement::Pending,
+            }
         });
-        confirming.responses().await.into_iter().flatten().collect()
+        confirming.all().await.into_iter().collect()
+    }
+
+    /// Waits for the live nodes of `region`. Returns whether all its nodes have durably applied `change`.
+    async fn confirm_durably_in(
+        &self,
+        region: RegionId,
+        change: &SessionToken,
+        deadline: Instant,
+    ) -> Result<bool, ()> {
+        if self.peers.levels.active() < FeatureLevel::V3 {
+            // Version 1.0 does not report the nodes that it has skipped.
+            self.confirm_in(region, change, deadline).await?;
+            let peer = self.peers.region(&region);
+            return Ok(peer.map_or(self.raft.is_none(), |peer| peer.links().len() == 1));
+        }
+        if region == self.identity.region {
+            return self.persist_in_region(change, deadline).await;
+        }
+        let mut requests = broadcast(self.peers.connections(&region), |connection| async move {
+            request_durable_confirmation(connection.as_ref(), change, deadline).await
+        });
+        while let Some((_, confirmed)) = requests.next().await {
+            if confirmed.is_ok() {
+                return confirmed;
+            }
+        }
+        Err(())
+    }
+
+    /// Handles [`calls::ConfirmDurably`].
+    pub async fn on_confirm_durably(
+        &self,
+        from: &PeerNode,
+        change: &SessionToken,
+        timeout: Duration,
+    ) -> Result<bool, ()> {
+        let deadline = Instant::now() + timeout.min(Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX));
+        let persisting = async {
+            if from.region == self.identity.region {
+                self.persist_on_node(change).await
+            } else {
+                self.persist_in_region(change, deadline).await
+            }
+        };
+        timeout_at(deadline, Box::pin(persisting)).await.map_err(drop)?
+    }
+
+    /// Runs [`Self::persist_on_node`] on every live node of this region. Returns `false` if any
+    /// node is unreachable or cannot sync its store.
+    async fn persist_in_region(&self, change: &SessionToken, deadline: Instant) -> Result<bool, ()> {
+        let Some(raft) = &self.raft else {
+            return self.enforce_on_node(change).await.map(|()| true);
+        };
+        let is_durable = self.persist_on_node(change).await?;
+        // The list of members must be current.
+        self.replicas.catch_up_with_region(SYSTEM).await.map_err(drop)?;
+        let confirming = broadcast(raft.router.reachable_peers(), |node| async move {
+            let connection = raft.client.connection(node).map_err(drop)?;
+            request_durable_confirmation(connection.as_ref(), change, deadline).await
+        });
+        let mut responses = confirming.try_all().await?;
+        responses.push((self.identity.node, is_durable));
+        inject_bug!(ConfirmForUnreachableNodes, return Ok(true));
+        let members = raft.router.region_nodes();
+        Ok(members.into_iter().all(|node| responses.contains(&(node, true))))
+    }
+
+    /// Enforces `change` and syncs the store, because a node that restarts without a quorum cannot
+    /// apply its Raft log again. Returns whether the sync has succeeded.
+    async fn persist_on_node(&self, change: &SessionToken) -> Result<bool, ()> {
+        self.enforce_on_node(change).await?;
+        let synced = self.database.submit(WriteSet::new(), Durability::Synced).await;
+        Ok(matches!(synced, Ok(Ok(()))))
     }
 
     fn is_reachable(&self, region: RegionId) -> bool {
@@ -188,6 +284,16 @@ impl Confirmations {
             .map(drop)
             .map_err(drop)
     }
+}
+
+async fn request_durable_confirmation(
+    connection: &dyn Connection,
+    change: &SessionToken,
+    deadline: Instant,
+) -> Result<bool, ()> {
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let rpc = calls::ConfirmDurably(change.clone(), timeout).encode();
+    query::call(connection, rpc, timeout).await.map_err(drop)?
 }
 
 /// Returns `Ok` if the node at the other end confirms `change` before `deadline`.

@@ -11,7 +11,7 @@ pub(crate) mod settings;
 pub(crate) mod settings_store;
 
 pub use bindings::Bindings;
-pub use confirmations::Confirmations;
+pub use confirmations::{Confirmations, Enforcement};
 pub use handovers::Handovers;
 pub use protection::UnprotectedPlacement;
 pub use settings::BEST_EFFORT_TIMEOUT;

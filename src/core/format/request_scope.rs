@@ -65,6 +65,7 @@ impl PeerRequest {
             | Self::Relay(_)
             | Self::Status
             | Self::Digest
+            | Self::ConfirmDurably(..)
             | Self::ConfirmSettings { .. }
             | Self::Vote { .. }
             | Self::Rollback

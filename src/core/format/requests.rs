@@ -92,6 +92,9 @@ pub enum PeerRequest {
     LinkUsage,
     /// Announces that the sender has lost chunks of these partitions. Used at feature level 3.
     ChunksLost(Vec<PartitionId>),
+    /// Like [`Self::ConfirmSettings`], but returns whether the change is durably applied on the node,
+    /// or on every node of its region if the sender is in another region. Used at feature level 3.
+    ConfirmDurably(SessionToken, Duration),
 }
 
 /// A request to the leader of some partitions. The response is a `Result` with a [`Frontier`].
@@ -246,6 +249,7 @@ impl PeerRequest {
             | Self::Departure(_)
             | Self::Status
             | Self::Digest
+            | Self::ConfirmDurably(..)
             | Self::ConfirmSettings { .. } => {}
         }
         Ok(request)

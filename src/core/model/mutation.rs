@@ -259,6 +259,20 @@ pub enum Mutation {
     AdoptMistakenRootKey,
     /// Encryption at rest omits the user data that is part of storage keys.
     EncryptOnlyValues,
+    /// An encrypted record of a segment is followed by the plaintext of its chunk.
+    AppendChunkPlaintext,
+    /// The blocks of a shard are not encrypted.
+    StoreShardPlaintext,
+    /// A new data directory gets a new data key, although its disks hold encrypted objects.
+    IgnoreDataKeyCopy,
+    /// A region confirms the change of an access key although one of its nodes is unreachable.
+    ConfirmForUnreachableNodes,
+    /// An SSE-KMS write fails while the system partition elects a leader.
+    FailKmsWriteDuringElection,
+    /// A clone delivers events to the sinks of its original.
+    DeliverFromClone,
+    /// An upgrade changes the delivery IDs of existing events.
+    ChangeDeliveryIds,
     /// An object is stored without the default encryption of its bucket.
     IgnoreBucketEncryption,
     /// The SSE-C headers of uploads and downloads are ignored.

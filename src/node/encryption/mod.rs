@@ -53,6 +53,7 @@ impl DataKeyFile {
         data: &Path,
         disks: &[DiskConfig],
     ) -> Result<Option<Self>, KeyError> {
+        inject_bug!(IgnoreDataKeyCopy, return Ok(None));
         let mut result = Ok(None);
         for disk in disks {
             match Self::read(files, &data.join(&disk.path).join(DATA_KEY_COPY)).await {

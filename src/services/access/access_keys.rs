@@ -2,6 +2,7 @@
 //!
 //! Each key is a register in `_iam`. Key records are never deleted, so that no ID is reused.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions
 use atoll_cluster::tables::iam::{access_key_record, revocations_record};
 use atoll_coordinator::IamRecords;
 use atoll_coordinator::consistency::Sessions;
-use atoll_coordinator::namespaces::Confirmations;
+use atoll_coordinator::namespaces::{Confirmations, Enforcement};
 use atoll_coordinator::request::Replicas;
 use atoll_core::inject_bug;
 use atoll_core::model::causality::SessionToken;
@@ -35,6 +36,7 @@ use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Superv
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::access::refreshes::Refreshes;
 use crate::jobs::{LeaderWorker, OnLeader};
 
 /// Interval between checks for access key records that were tampered with and must be restored.
@@ -63,6 +65,7 @@ pub struct AccessKeyView {
 #[derive(Debug)]
 pub struct UnconfirmedKeyRegion {
     pub region: RegionId,
+    /// Whether the region is expected to confirm soon. `false` if any of its nodes is unreachable.
     pub is_reachable: bool,
     /// Whether the region has a different `auth.key`, in which case it may never accept the key.
     pub has_auth_key_mismatch: bool,
@@ -94,6 +97,7 @@ pub struct AccessKeyAdmin {
     pub sessions: Arc<Sessions>,
     pub confirmations: Arc<Confirmations>,
     pub iam: Arc<IamRecords>,
+    pub(crate) refreshes: Arc<Refreshes>,
 }
 
 impl AccessKeyAdmin {
@@ -117,7 +121,7 @@ impl AccessKeyAdmin {
     }
 
     /// Lists the access keys that `admin` manages, from this node's cache. Each key's
-    /// `unconfirmed` list includes the regions in which a live node has not caught up with the
+    /// `unconfirmed` list includes the regions in which any node may not have caught up with the
     /// caller's session token.
     pub async fn list(
         &self,
@@ -132,14 +136,15 @@ impl AccessKeyAdmin {
         let waiting = self.sessions.wait_for_session(scope, session, None);
         let is_caught_up = session.is_empty() || timeout(SESSION_TIMEOUT, waiting).await.is_ok();
         // A region acknowledges a change before its followers have applied the change.
-        let mut lagging = Vec::new();
+        let mut states = BTreeMap::new();
         if !is_caught_up {
-            lagging.push(self.identity.region);
+            states.insert(self.identity.region, Enforcement::Pending);
         } else if !session.is_empty() {
             let deadline = Instant::now() + PEER_TIMEOUT;
-            lagging = Box::pin(self.confirmations.lagging_regions(session, deadline)).await;
+            states = Box::pin(self.confirmations.enforcement(session, deadline)).await;
         }
-        inject_bug!(ConfirmAccessKeyEarly, lagging.clear());
+        states.retain(|_, state| *state != Enforcement::Complete);
+        inject_bug!(ConfirmAccessKeyEarly, states.clear());
         // Throttles after the waits above, which can release many requests at once.
         if let Some(admission) = admission {
             admission.throttle().await;
@@ -156,19 +161,20 @@ impl AccessKeyAdmin {
             let unconfirmed = peers.iter().map(|(peer, watermark)| {
                 let region = UnconfirmedKeyRegion {
                     region: peer.region(),
-                    is_reachable: peer.is_reachable(now, timeout_ms),
+                    is_reachable: peer.is_reachable(now, timeout_ms)
+                        && states.get(&peer.region()) != Some(&Enforcement::Unconfirmed),
                     has_auth_key_mismatch: peer.has_auth_key_mismatch(),
                 };
                 inject_bug!(ConfirmAccessKeyEarly, return None);
                 let has_all = cached.changes.iter().all(|change| watermark.covers(change));
-                (!has_all || lagging.contains(&region.region) || region.has_auth_key_mismatch)
+                (!has_all || states.contains_key(&region.region) || region.has_auth_key_mismatch)
                     .then_some(region)
             });
-            let local = lagging
-                .contains(&self.identity.region)
-                .then_some(UnconfirmedKeyRegion {
+            let local = states
+                .get(&self.identity.region)
+                .map(|state| UnconfirmedKeyRegion {
                     region: self.identity.region,
-                    is_reachable: true,
+                    is_reachable: *state == Enforcement::Pending,
                     has_auth_key_mismatch: false,
                 });
             AccessKeyView {
@@ -183,10 +189,9 @@ impl AccessKeyAdmin {
     /// Waits briefly until this node has the key changes that its region has committed. Returns
     /// whether it has them.
     pub async fn catch_up(&self) -> bool {
-        let catching_up = self
-            .replicas
-            .catch_up_with_region(PartitionScope::Partition(SYSTEM_PARTITION));
-        matches!(timeout(PEER_TIMEOUT, catching_up).await, Ok(Ok(())))
+        let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+        let read = async { self.replicas.catch_up_with_region(scope).await.is_ok() };
+        self.groups.is_single_node() || timeout(PEER_TIMEOUT, self.refreshes.run(read)).await == Ok(true)
     }
 
     /// Creates an access key. The caller must have checked that `admin` may manage keys with this

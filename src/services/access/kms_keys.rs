@@ -129,7 +129,18 @@ impl KmsKeys {
         admission: &Admission,
     ) -> Result<(KmsKeyId, Secret), KmsError> {
         // A node that has missed a destruction would acknowledge an object that nobody can read.
-        let keys = self.current(tenant, Some(name)).await?;
+        // The wait outlasts several elections, unlike the timeout of a step (decision 0137).
+        let unverified = |error: RequestError| {
+            RequestError::unavailable(format!(
+                "cannot verify KMS key {name}, so nothing was stored: {error}"
+            ))
+        };
+        inject_bug!(FailKmsWriteDuringElection, {
+            let caught_up = timeout(Duration::from_millis(500), self.settings_store.catch_up()).await;
+            caught_up.map_err(|_| unverified(RequestError::unavailable("no leader")))??;
+        });
+        self.settings_store.catch_up().await.map_err(unverified)?;
+        let keys = self.list(tenant, Some(name)).await?;
         let key = match keys.into_iter().find(|key| key.secret.is_some()) {
             Some(key) => key,
             None if name.as_str() == DEFAULT_KEY => self.create(tenant, name, admission).await?,

@@ -3,6 +3,7 @@
 mod access_keys;
 mod audit_head;
 pub(crate) mod kms_keys;
+mod refreshes;
 mod tenant_names;
 
 pub use access_keys::{AccessKeyAdmin, AccessKeyView, ChangedAccessKey};

@@ -25,7 +25,7 @@ use crate::backup::target::Target;
 const FILE: &str = "owner";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without a renewal after which the owner is considered stopped.
-const LEASE: Duration = Duration::from_secs(30);
+pub(super) const LEASE: Duration = Duration::from_secs(30);
 /// Time that the other nodes get to record the site of a new node.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(3);
 
@@ -71,7 +71,7 @@ fn without_key(target: &Target) -> Target {
 }
 
 /// Reads the `owner` file. A corrupt file has a version but no owner.
-async fn read(target: &Target) -> Result<(Option<TargetOwner>, FileVersion), BackupError> {
+pub(super) async fn read(target: &Target) -> Result<(Option<TargetOwner>, FileVersion), BackupError> {
     let version = target.version(FILE).await?;
     match without_key(target).decode_version(FILE, &version) {
         Err(error) if error.is_corruption() => Ok((None, version)),
@@ -102,6 +102,12 @@ impl Claim {
     /// Starts the periodic renewal.
     pub(super) fn hold(&self, target: &Target) {
         *self.renewal.lock() = Some((target.clone(), Instant::now()));
+    }
+
+    /// Returns the target if it is the cold store.
+    pub(super) fn cold_store(&self) -> Option<Target> {
+        let (target, _) = self.renewal.lock().clone()?;
+        matches!(self.purpose, Purpose::Cold).then_some(target)
     }
 
     /// Checks that this cluster owns the target now, and returns the generation of the ownership.

@@ -5,6 +5,7 @@
 //! - `io` is the port for secrets, S3 clients, temporary databases and blocking work.
 //! - `target` accesses a directory or an S3 bucket, and `replace` adds conditional writes.
 //! - `claim` proves from the `sites` that this cluster owns a target, also for `owned_cold`.
+//!   `clone_detector` extends that protection to sinks.
 //! - `envelope` compresses, encrypts and checksums each blob.
 //! - `batch` groups blobs into immutable directories, each sealed by a Merkle root.
 //! - `manifest` lists the batches. Replacing its root file is the only commit point.
@@ -26,6 +27,7 @@ mod archiver;
 pub mod batch;
 mod chunks;
 mod claim;
+mod clone_detector;
 mod cold;
 mod copying;
 mod envelope;
@@ -60,6 +62,7 @@ pub(crate) mod target;
 mod verify;
 mod worker;
 
+pub(crate) use clone_detector::CloneDetector;
 pub use cold::S3ColdStore;
 pub use error::BackupError;
 pub use image::ScratchSpace;

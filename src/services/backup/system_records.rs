@@ -8,7 +8,7 @@ use atoll_cluster::metadata::{
     DNS_DRAINS, RETENTION_CAPS, RetentionCaps, TENANT_NAMES, TenantName, kms_keys,
 };
 use atoll_cluster::tables::iam::{
-    ARCHIVE_REQUEST, AUDIT_HEADS, DELETED_COPIES, SINK_PROGRESS, access_key_record,
+    ARCHIVE_REQUEST, AUDIT_HEADS, DELETED_COPIES, SINK_ID_CUTOVER, SINK_PROGRESS, access_key_record,
 };
 use atoll_cluster::tables::{merge_handler_record, record_ids};
 use atoll_coordinator::consistency::proxied::record::DEPENDENCIES;
@@ -35,7 +35,7 @@ use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
 /// Prefixes of the `_iam` records that only describe the operation of the original cluster.
-const OPERATIONAL_PREFIXES: [&str; 12] = [
+const OPERATIONAL_PREFIXES: [&str; 13] = [
     ARCHIVE_REQUEST.prefix(),
     AUDIT_HEADS.prefix(),
     "backup-job:",
@@ -46,6 +46,7 @@ const OPERATIONAL_PREFIXES: [&str; 12] = [
     "feed-",
     DEPENDENCIES.prefix(),
     "restore",
+    SINK_ID_CUTOVER.prefix(),
     SINK_PROGRESS.prefix(),
     SITES.prefix(),
 ];

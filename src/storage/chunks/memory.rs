@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::format::ChunkSize;
+use atoll_core::format::{ChunkSize, RecordHeader};
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::objects::{Chunk, ChunkOwner};
 use atoll_core::model::time::WallTime;
+use atoll_crypto::Cipher;
 use atoll_runtime::env::store::StoreError;
 use atoll_runtime::env::{
     ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, Clock, IsUsed,
@@ -22,6 +23,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::put_clock::PutClock;
+use super::segment;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Corruption {
@@ -34,8 +36,35 @@ enum Corruption {
 #[derive(Clone)]
 struct Stored {
     bytes: Bytes,
+    /// The record of an encrypted segment. If it is set, `bytes` serves only for inspection.
+    record: Option<Bytes>,
     put_at: WallTime,
     corruption: Corruption,
+}
+
+impl Stored {
+    /// Returns `None` if `cipher` cannot decrypt the chunk.
+    fn open(&self, cipher: Option<&Cipher>) -> Option<Bytes> {
+        let Some(record) = &self.record else {
+            return Some(self.bytes.clone());
+        };
+        let header = segment::read_header(record, 0, cipher).ok()??;
+        segment::read_bytes(record, 0, &header, cipher).ok()?
+    }
+}
+
+/// Encodes a chunk as an uncompressed record of an encrypted segment.
+fn seal(chunk: &Chunk, put_at: WallTime, cipher: &Cipher) -> Bytes {
+    let len = chunk.bytes().len() as u32;
+    let header = RecordHeader {
+        id: chunk.id(),
+        put_at,
+        size: Some(ChunkSize { len, stored_len: len }),
+    };
+    let mut record = Vec::new();
+    let rest = segment::encode_record(&header, chunk.bytes(), Some(cipher), &mut record);
+    record.extend_from_slice(rest);
+    record.into()
 }
 
 #[derive(Default)]
@@ -43,6 +72,7 @@ struct State {
     chunks: BTreeMap<ChunkId, Stored>,
     put_error: Option<StoreError>,
     corruptions_detected: u64,
+    cipher: Option<Arc<Cipher>>,
 }
 
 impl State {
@@ -56,8 +86,10 @@ impl State {
         let Some(stored) = self.chunks.get_mut(&id) else {
             return Ok(None);
         };
-        if stored.corruption == Corruption::None {
-            return Ok(Some(stored.bytes.clone()));
+        if stored.corruption == Corruption::None
+            && let Some(bytes) = stored.open(self.cipher.as_deref())
+        {
+            return Ok(Some(bytes));
         }
         self.corruptions_detected += u64::from(stored.corruption == Corruption::Undetected);
         stored.corruption = Corruption::Detected;
@@ -71,6 +103,18 @@ impl State {
 pub struct ChunkMemory(Mutex<State>);
 
 impl ChunkMemory {
+    /// Sets the cipher that encrypts new chunks and decrypts stored chunks.
+    pub fn set_cipher(&self, cipher: Option<Arc<Cipher>>) {
+        self.0.lock().cipher = cipher;
+    }
+
+    /// Returns the stored form of each chunk of [`Self::contents`].
+    #[must_use]
+    pub fn files(&self) -> Vec<Bytes> {
+        let file = |stored: &Stored| stored.record.as_ref().unwrap_or(&stored.bytes).clone();
+        self.0.lock().chunks.values().map(file).collect()
+    }
+
     /// Simulates a full disk, on which all puts fail.
     pub fn mark_full(&self) {
         self.set_put_error(Some(StoreError::DiskFull {
@@ -183,15 +227,20 @@ impl ChunkStore for MemoryChunks {
             return Err(ChunkError::Store(error.clone()));
         }
         let put_at = self.clock.now();
-        let stored = state.chunks.entry(id).or_insert(Stored {
+        if let Some(stored) = state.chunks.get_mut(&id)
+            && stored.corruption != Corruption::Detected
+        {
+            stored.put_at = put_at;
+            return Ok(id);
+        }
+        let cipher = state.cipher.as_deref();
+        let stored = Stored {
+            record: cipher.map(|cipher| seal(&chunk, put_at, cipher)),
             bytes,
             put_at,
             corruption: Corruption::None,
-        });
-        stored.put_at = put_at;
-        if stored.corruption == Corruption::Detected {
-            stored.corruption = Corruption::None;
-        }
+        };
+        state.chunks.insert(id, stored);
         Ok(id)
     }
 

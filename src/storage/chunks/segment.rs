@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use atoll_core::format::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};
+use atoll_core::inject_bug;
 use atoll_crypto::Cipher;
 use bytes::Bytes;
-use rustix::buffer::spare_capacity;
-use rustix::io::{pread, retry_on_intr};
 
 use crate::compression::decompress;
 use crate::disks::DataDisk;
+use crate::read_at::ReadAt;
 
 const EXTENSION: &str = "segment";
 /// Associated data of an encrypted record header. The data of a record is bound to the chunk ID.
@@ -125,16 +125,7 @@ impl OpenSegment {
         let mut at = self.end;
         let mut copied = Vec::new();
         for (header, bytes) in records {
-            if let Some(cipher) = cipher {
-                cipher.seal(HEADER_CONTEXT, &header.encode(), &mut copied);
-                if header.size.is_some() {
-                    cipher.seal(&header.id.to_bytes(), bytes, &mut copied);
-                }
-            } else {
-                copied.extend_from_slice(&header.encode());
-            }
-            // Encryption has already copied the data.
-            let bytes = if cipher.is_some() { &[][..] } else { &bytes[..] };
+            let bytes = encode_record(header, bytes, cipher, &mut copied);
             if copied.len() + bytes.len() <= COPIED_BYTES_MAX {
                 copied.extend_from_slice(bytes);
                 continue;
@@ -160,6 +151,25 @@ impl OpenSegment {
     }
 }
 
+/// Appends the start of a record to `output`, and returns the rest. Only encryption copies the data.
+pub(super) fn encode_record<'a>(
+    header: &RecordHeader,
+    data: &'a [u8],
+    cipher: Option<&Cipher>,
+    output: &mut Vec<u8>,
+) -> &'a [u8] {
+    let Some(cipher) = cipher else {
+        output.extend_from_slice(&header.encode());
+        return data;
+    };
+    cipher.seal(HEADER_CONTEXT, &header.encode(), output);
+    if header.size.is_some() {
+        cipher.seal(&header.id.to_bytes(), data, output);
+    }
+    inject_bug!(AppendChunkPlaintext, return data);
+    &[]
+}
+
 /// Returns whether the file has a supported segment header with the given number.
 pub(super) fn has_header(file: &File, number: SegmentNumber) -> io::Result<bool> {
     let mut bytes = [0; SegmentHeader::BYTES];
@@ -172,7 +182,7 @@ pub(super) fn has_header(file: &File, number: SegmentNumber) -> io::Result<bool>
 /// Reads the record header at `offset`. Returns `None` if it is missing or corrupt. `cipher` must be
 /// set if and only if the segment is encrypted.
 pub(super) fn read_header(
-    file: &File,
+    file: &impl ReadAt,
     offset: u64,
     cipher: Option<&Cipher>,
 ) -> io::Result<Option<RecordHeader>> {
@@ -182,7 +192,7 @@ pub(super) fn read_header(
 
 /// Reads the chunk data of the record at `offset`. Returns `None` if it is truncated or corrupt.
 pub(super) fn read_bytes(
-    file: &File,
+    file: &impl ReadAt,
     offset: u64,
     header: &RecordHeader,
     cipher: Option<&Cipher>,
@@ -208,23 +218,16 @@ pub(super) fn read_bytes(
 
 /// Reads `len` bytes of plaintext. Returns `None` if the file ends first or authentication fails.
 fn read_decrypted(
-    file: &File,
+    file: &impl ReadAt,
     start: u64,
     len: usize,
     cipher: Option<&Cipher>,
     context: &[u8],
 ) -> io::Result<Option<Vec<u8>>> {
     let len = len + cipher.map_or(0, |_| SEALED_OVERHEAD_BYTES);
-    // Avoid zeroing the buffer, which accounted for a tenth of the cost of a download.
-    let mut bytes = Vec::with_capacity(len);
-    while bytes.len() < len {
-        let at = start + bytes.len() as u64;
-        if retry_on_intr(|| pread(file, spare_capacity(&mut bytes), at))? == 0 {
-            return Ok(None);
-        }
-    }
-    // The `Vec` may have more capacity than requested.
-    bytes.truncate(len);
+    let Some(bytes) = file.bytes_at(start, len)? else {
+        return Ok(None);
+    };
     Ok(match cipher {
         Some(cipher) => cipher.open(context, bytes),
         None => Some(bytes),

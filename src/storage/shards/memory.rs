@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_core::model::objects::{
     Chunk, ChunkId, DiskReport, DiskState, Extent, PackDescription, ShardId, ShardState, Tier,
 };
+use atoll_crypto::Cipher;
 use atoll_runtime::env::store::StoreError;
 use atoll_runtime::env::{ColdError, ColdStore, ShardError, ShardStore, parse_records};
 use bytes::Bytes;
@@ -19,6 +21,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::{encode_file, read_blocks, trailer};
+
 /// The shards of one node. A corrupt shard has no data, and a state that shows whether a read has
 /// detected the corruption.
 #[derive(Default)]
@@ -26,6 +30,9 @@ pub struct MemoryShards {
     shards: Mutex<BTreeMap<ShardId, (Option<Bytes>, ShardState)>>,
     descriptions: Mutex<BTreeMap<ShardId, PackDescription>>,
     corruptions_detected: AtomicU64,
+    /// The files of the encrypted shards, whose plaintext serves only for inspection.
+    encrypted: Mutex<BTreeMap<ShardId, Bytes>>,
+    cipher: Mutex<Option<Arc<Cipher>>>,
     is_full: AtomicBool,
     /// Whether a full disk still accepts the shards of new stripes.
     has_reserve: AtomicBool,
@@ -37,6 +44,45 @@ pub struct MemoryShards {
 }
 
 impl MemoryShards {
+    /// Sets the cipher that encrypts new shards and decrypts stored shards.
+    pub fn set_cipher(&self, cipher: Option<Arc<Cipher>>) {
+        *self.cipher.lock() = cipher;
+    }
+
+    /// Returns the stored form of each shard of [`Self::contents`].
+    #[must_use]
+    pub fn files(&self) -> Vec<Bytes> {
+        let mut files = Vec::new();
+        for (id, (bytes, _)) in self.shards.lock().iter() {
+            files.extend(
+                bytes
+                    .clone()
+                    .map(|bytes| self.encrypted_file(*id).unwrap_or(bytes)),
+            );
+        }
+        files
+    }
+
+    fn encrypted_file(&self, id: ShardId) -> Option<Bytes> {
+        self.encrypted.lock().get(&id).cloned()
+    }
+
+    /// Writes the encrypted file of a shard, if a cipher is set.
+    fn seal(&self, id: ShardId, bytes: &[u8], description: Option<&PackDescription>) {
+        if let Some(cipher) = self.cipher.lock().as_deref() {
+            let file = encode_file(id, bytes, description, Some(cipher));
+            self.encrypted.lock().insert(id, file.into());
+        }
+    }
+
+    /// Returns a range of a shard, or `None` if the shard is too short or cannot be decrypted.
+    fn open(&self, id: ShardId, bytes: &Bytes, range: &Range<u32>) -> Option<Bytes> {
+        if let Some(file) = self.encrypted_file(id) {
+            return read_blocks(&file, id, range, self.cipher.lock().as_deref()).ok();
+        }
+        (range.end as usize <= bytes.len()).then(|| bytes.slice(range.start as usize..range.end as usize))
+    }
+
     /// Sets the share of the disk that is reported as used.
     pub fn set_used_percent(&self, percent: u64) {
         *self.used_percent.lock() = percent;
@@ -82,6 +128,7 @@ impl MemoryShards {
     /// Simulates the loss of a shard's file.
     pub fn lose(&self, id: ShardId) {
         self.shards.lock().remove(&id);
+        self.encrypted.lock().remove(&id);
         self.descriptions.lock().remove(&id);
     }
 
@@ -98,6 +145,7 @@ impl MemoryShards {
     /// Simulates the replacement of the disk.
     pub fn clear(&self) {
         self.shards.lock().clear();
+        self.encrypted.lock().clear();
         self.clear_descriptions();
     }
 
@@ -109,6 +157,7 @@ impl MemoryShards {
     /// Replaces all shards with those of `source`.
     pub fn copy_from(&self, source: &Self) {
         self.shards.lock().clone_from(&source.shards.lock());
+        self.encrypted.lock().clone_from(&source.encrypted.lock());
         self.descriptions.lock().clone_from(&source.descriptions.lock());
     }
 
@@ -160,6 +209,7 @@ impl ShardStore for MemoryShards {
                 path: PathBuf::from("memory"),
             }));
         }
+        self.seal(id, &bytes, description.as_ref());
         self.shards.lock().insert(id, (Some(bytes), ShardState::Present));
         self.descriptions
             .lock()
@@ -169,12 +219,20 @@ impl ShardStore for MemoryShards {
 
     async fn describe(&self, id: ShardId, description: PackDescription) -> Result<(), ShardError> {
         self.stored_bytes(id).await?;
+        if self.encrypted_file(id).is_some() {
+            let bytes = self.read(id, 0..description.stripe.shard_bytes).await?;
+            self.seal(id, &bytes, Some(&description));
+        }
         self.descriptions.lock().insert(id, description);
         Ok(())
     }
 
     async fn description(&self, id: ShardId) -> Result<Option<PackDescription>, ShardError> {
-        Ok(self.descriptions.lock().get(&id).cloned())
+        let description = self.descriptions.lock().get(&id).cloned();
+        let Some(file) = self.encrypted_file(id).filter(|_| description.is_some()) else {
+            return Ok(description);
+        };
+        Ok(trailer::read(&file, id, self.cipher.lock().as_deref()))
     }
 
     async fn is_described(&self, id: ShardId) -> Result<bool, ShardError> {
@@ -192,7 +250,7 @@ impl ShardStore for MemoryShards {
         drop(self.stall.read().await);
         let mut shards = self.shards.lock();
         let (bytes, state) = shards.get_mut(&id).ok_or(ShardError::Missing(id))?;
-        let Some(bytes) = bytes.as_ref().filter(|bytes| range.end as usize <= bytes.len()) else {
+        let Some(bytes) = bytes.as_ref().and_then(|bytes| self.open(id, bytes, &range)) else {
             let is_new = *state != ShardState::Corrupt;
             self.corruptions_detected
                 .fetch_add(u64::from(is_new), Ordering::Relaxed);
@@ -200,7 +258,7 @@ impl ShardStore for MemoryShards {
             let detail = "injected fault".to_owned();
             return Err(ShardError::Corrupt { id, detail });
         };
-        Ok(bytes.slice(range.start as usize..range.end as usize))
+        Ok(bytes)
     }
 
     async fn probe(&self, ids: Vec<ShardId>) -> Result<Vec<ShardState>, ShardError> {
@@ -211,8 +269,7 @@ impl ShardStore for MemoryShards {
     }
 
     async fn remove(&self, id: ShardId) -> Result<(), ShardError> {
-        self.shards.lock().remove(&id);
-        self.descriptions.lock().remove(&id);
+        self.lose(id);
         Ok(())
     }
 

@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,6 +31,7 @@ use tokio::time::timeout;
 #[cfg(any(test, feature = "testing"))]
 pub use self::memory::{MemoryCold, MemoryShards};
 use atoll_core::format::SEALED_OVERHEAD_BYTES;
+use atoll_core::inject_bug;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
 use atoll_core::model::objects::{DiskReport, PackDescription, ShardId, ShardState, Tier};
@@ -43,6 +43,7 @@ use atoll_runtime::env::{ShardError, ShardStore};
 use crate::disks::{CHECK_TIMEOUT, DataDisk, Disks, SHARD_DIRECTORIES, store_error};
 use crate::pack_catalog::PackCatalog;
 use crate::partition::ReadError;
+use crate::read_at::ReadAt;
 
 /// Size of every block but the last. Reading a small chunk transfers at most two blocks too many.
 const BLOCK_BYTES: usize = 32 * 1024;
@@ -133,23 +134,7 @@ impl Files {
         bytes: &[u8],
         description: Option<&PackDescription>,
     ) -> Result<(), StoreError> {
-        let mut stored = Vec::with_capacity(bytes.len() + bytes.len() / 512);
-        for (number, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
-            let mut block = Cow::Borrowed(block);
-            // Version 1.0 would read the trailer as part of a short block.
-            if description.is_some() && block.len() < BLOCK_BYTES {
-                block.to_mut().resize(BLOCK_BYTES, 0);
-            }
-            seal_block(
-                &block_context(id, number),
-                &block,
-                self.cipher.as_deref(),
-                &mut stored,
-            );
-        }
-        if let Some(description) = description {
-            trailer::append(id, description, self.cipher.as_deref(), &mut stored);
-        }
+        let stored = encode_file(id, bytes, description, self.cipher.as_deref());
         // A new stripe is placed on a full node only to replace a larger stripe. Rebuilt shards have
         // later revisions.
         let is_new_stripe = id.revision == 1
@@ -326,6 +311,39 @@ impl Files {
     }
 }
 
+/// Returns the contents of a shard's file.
+fn encode_file(
+    id: ShardId,
+    bytes: &[u8],
+    description: Option<&PackDescription>,
+    cipher: Option<&Cipher>,
+) -> Vec<u8> {
+    let mut stored = Vec::with_capacity(bytes.len() + bytes.len() / 512);
+    for (number, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
+        let mut block = Cow::Borrowed(block);
+        // Version 1.0 would read the trailer as part of a short block.
+        if description.is_some() && block.len() < BLOCK_BYTES {
+            block.to_mut().resize(BLOCK_BYTES, 0);
+        }
+        seal_block(
+            &block_context(id, number),
+            &block,
+            block_cipher(cipher),
+            &mut stored,
+        );
+    }
+    if let Some(description) = description {
+        trailer::append(id, description, cipher, &mut stored);
+    }
+    stored
+}
+
+/// Returns the cipher of a shard's data blocks.
+fn block_cipher(cipher: Option<&Cipher>) -> Option<&Cipher> {
+    inject_bug!(StoreShardPlaintext, return None);
+    cipher
+}
+
 fn block_context(id: ShardId, number: usize) -> Vec<u8> {
     let number = number as u64;
     [&id.pack.0.to_le_bytes()[..], &[id.index], &number.to_le_bytes()].concat()
@@ -371,15 +389,21 @@ fn write_file(disk: &DataDisk, path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Reads and verifies the blocks that overlap `range`, and returns the range.
-fn read_blocks(file: &File, id: ShardId, range: &Range<u32>, cipher: Option<&Cipher>) -> io::Result<Bytes> {
+fn read_blocks(
+    file: &impl ReadAt,
+    id: ShardId,
+    range: &Range<u32>,
+    cipher: Option<&Cipher>,
+) -> io::Result<Bytes> {
+    let cipher = block_cipher(cipher);
     let invalid = |detail: String| io::Error::new(ErrorKind::InvalidData, detail);
     let stored_bytes = BLOCK_BYTES + cipher.map_or(CHECKSUM_BYTES, |_| SEALED_OVERHEAD_BYTES);
     let first = range.start as usize / BLOCK_BYTES;
     let end = (range.end as usize).div_ceil(BLOCK_BYTES);
     let from = (first * stored_bytes) as u64;
     let to = (end * stored_bytes) as u64;
-    let mut stored = vec![0; to.min(trailer::locate(file, id)?.start).saturating_sub(from) as usize];
-    file.read_exact_at(&mut stored, from)?;
+    let len = to.min(trailer::locate(file, id)?.start).saturating_sub(from) as usize;
+    let stored = file.bytes_at(from, len)?.ok_or(ErrorKind::UnexpectedEof)?;
     let mut plain = Vec::with_capacity(stored.len());
     for (number, block) in (first..).zip(stored.chunks(stored_bytes)) {
         let appended = open_block(&block_context(id, number), block, cipher, &mut plain);

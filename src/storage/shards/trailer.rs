@@ -8,16 +8,15 @@
 //! The description is encrypted instead of followed by a checksum if the blocks are. The last
 //! checksum covers the random pack ID, so that no object can contain a valid footer.
 
-use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 
 use atoll_core::format::packs::{decode, encode};
 use atoll_core::model::objects::{PackDescription, ShardId};
 use atoll_crypto::Cipher;
 
 use super::{block_context, crc64, open_block, seal_block};
+use crate::read_at::ReadAt;
 
 const MAGIC: &[u8; 8] = b"atollpk1";
 const FOOTER_BYTES: usize = 20;
@@ -43,13 +42,14 @@ pub(super) fn append(
 
 /// Returns the position of the description, which starts where the blocks end. The range is empty
 /// if the file has no description.
-pub(super) fn locate(file: &File, id: ShardId) -> io::Result<Range<u64>> {
-    let size = file.metadata()?.len();
+pub(super) fn locate(file: &impl ReadAt, id: ShardId) -> io::Result<Range<u64>> {
+    let size = file.size()?;
     let Some(end) = size.checked_sub(FOOTER_BYTES as u64) else {
         return Ok(size..size);
     };
-    let mut stored = [0; FOOTER_BYTES];
-    file.read_exact_at(&mut stored, end)?;
+    let stored = file
+        .bytes_at(end, FOOTER_BYTES)?
+        .ok_or(io::ErrorKind::UnexpectedEof)?;
     let len = [stored[0], stored[1], stored[2], stored[3]];
     if stored[..] != footer(id, len)[..] {
         return Ok(size..size);
@@ -58,10 +58,11 @@ pub(super) fn locate(file: &File, id: ShardId) -> io::Result<Range<u64>> {
 }
 
 /// Returns `None` if the description is absent or corrupt.
-pub(super) fn read(file: &File, id: ShardId, cipher: Option<&Cipher>) -> Option<PackDescription> {
+pub(super) fn read(file: &impl ReadAt, id: ShardId, cipher: Option<&Cipher>) -> Option<PackDescription> {
     let range = locate(file, id).ok()?;
-    let mut stored = vec![0; (range.end - range.start) as usize];
-    file.read_exact_at(&mut stored, range.start).ok()?;
+    let stored = file
+        .bytes_at(range.start, (range.end - range.start) as usize)
+        .ok()??;
     let mut plain = Vec::new();
     open_block(&block_context(id, NUMBER), &stored, cipher, &mut plain)?;
     decode(&plain).ok().filter(PackDescription::is_valid)

@@ -291,7 +291,8 @@ async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), C
             if !unreachable.is_empty() {
                 let unreachable = unreachable.join(", ");
                 note(&format!(
-                    "{unreachable} cannot be reached, and will apply the change after reconnecting"
+                    "{unreachable} cannot be reached, or has a node that did not confirm the change: \
+                     such nodes use the key's previous state until they reconnect"
                 ));
             }
             if !mismatched.is_empty() {

@@ -229,7 +229,7 @@ impl SinkService {
             }
             let destination = destinations
                 .entry(letter.region)
-                .or_insert_with(|| Destination::new(&self.connector, config.clone(), letter.region));
+                .or_insert_with(|| Destination::new(self, config.clone(), letter.region));
             results.push(match self.message_of(letter).await? {
                 None => Err(letter.reason.clone()),
                 Some(message) => match destination.send(&message).await {
@@ -286,7 +286,11 @@ impl SinkService {
             .into_iter()
             .find(|current| current.row == event.row)
             .and_then(|current| current.value);
-        Ok(SinkMessage::for_change(event, self.placement))
+        Ok(SinkMessage::for_change(
+            letter.message_id.clone(),
+            event,
+            self.placement,
+        ))
     }
 
     pub(super) async fn read<T: Send + 'static>(

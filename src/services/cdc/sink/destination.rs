@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
+use crate::backup::CloneDetector;
 use crate::cdc::sink::message::SinkMessage;
+use crate::cdc::sink::service::SinkService;
 
 /// Time allowed for one delivery, including a new connection.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -87,6 +89,7 @@ struct OpenConnection(Box<dyn SinkConnection>);
 /// The destination of a sink. Connects on demand.
 pub(super) struct Destination {
     connector: Arc<dyn SinkConnector>,
+    clones: Arc<CloneDetector>,
     config: SinkConfig,
     region: RegionId,
     /// Replaced after a failure, so that the next attempt reads the secret and the metadata again.
@@ -94,9 +97,10 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    pub(super) fn new(connector: &Arc<dyn SinkConnector>, config: SinkConfig, region: RegionId) -> Self {
+    pub(super) fn new(sinks: &SinkService, config: SinkConfig, region: RegionId) -> Self {
         Self {
-            connector: Arc::clone(connector),
+            connector: Arc::clone(&sinks.connector),
+            clones: Arc::clone(&sinks.clones),
             config,
             region,
             connection: Mutex::default(),
@@ -128,6 +132,12 @@ impl Destination {
     }
 
     async fn connect(&self) -> Result<OpenConnection, SendError> {
+        if Box::pin(self.clones.is_suspected_clone()).await {
+            let reason = "this cluster may be a clone, because it owns neither its backups nor its cold \
+                          store: wait a minute after a reboot, or resolve the conflict that `atoll status` \
+                          reports";
+            return Err(SendError::unavailable(reason.to_owned()));
+        }
         let connection = self.connector.connect(&self.config, self.region).await?;
         Ok(OpenConnection(connection))
     }

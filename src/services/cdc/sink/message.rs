@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use crate::cdc::feed::ChangeJson;
+use crate::cdc::sink::delivery_ids::DeliveryIds;
 
 /// One event, rendered for delivery.
 #[derive(Debug)]
@@ -22,7 +23,7 @@ pub struct SinkMessage {
 }
 
 impl SinkMessage {
-    pub(super) fn for_change(event: Event, placement: Option<PlacementId>) -> Option<Self> {
+    pub(super) fn for_change(id: String, event: Event, placement: Option<PlacementId>) -> Option<Self> {
         let body = serde_json::to_vec(&ChangeJson::new(
             &event,
             event.row.record.namespace.plain_name(),
@@ -30,7 +31,7 @@ impl SinkMessage {
         ))
         .ok()?;
         Some(Self {
-            id: delivery_id(event.change?, placement),
+            id,
             body: body.into(),
             event,
             is_notification: false,
@@ -40,13 +41,13 @@ impl SinkMessage {
     /// Renders the notification that has the given index in its commit.
     pub(super) fn for_notification(
         (index, notification, event): (usize, Notification, Event),
-        placement: Option<PlacementId>,
+        ids: DeliveryIds,
     ) -> Option<Self> {
         let change = event.change?;
-        let id = change.event_id(placement);
+        let id = change.event_id(ids.placement);
         let body = json!({ "Records": [s3_record(&notification, &event, change, &id)] });
         Some(Self {
-            id: format!("{}:{index}", delivery_id(change, placement)),
+            id: format!("{}:{index}", ids.of(change)),
             body: body.to_string().into(),
             event,
             is_notification: true,
@@ -58,12 +59,6 @@ impl SinkMessage {
         let record = &self.event.row.record;
         format!("{}/{}", record.namespace.plain_name(), record.key)
     }
-}
-
-/// Returns the ID by which receivers discard duplicates. It includes the timestamp, because a clone
-/// or a restored disk can assign the same sequence number to another change.
-fn delivery_id(change: ChangeId, placement: Option<PlacementId>) -> String {
-    format!("{}:{}", change.event_id(placement), change.hlc)
 }
 
 fn s3_record(

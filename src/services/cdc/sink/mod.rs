@@ -6,12 +6,13 @@
 //! - `service` starts the deliveries for which this node is responsible.
 //! - `pipeline` reads the log, sends messages and stores its position.
 //! - `backlog` holds the undelivered events of one tenant.
-//! - `message` renders events.
+//! - `message` renders events, and `delivery_ids` selects the format of their IDs.
 //! - `destination` defines the port for deliveries, and `protocols` implements it.
 //! - `dead_letters` stores, lists and replays rejected events.
 
 mod backlog;
 mod dead_letters;
+mod delivery_ids;
 mod destination;
 mod message;
 mod pipeline;

@@ -32,6 +32,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cdc::sink::backlog::{Backlog, PageStart, RETRY_POLL_INTERVAL};
 use crate::cdc::sink::dead_letters::{DeadLetterRecord, LetterCounts};
+use crate::cdc::sink::delivery_ids::DeliveryIds;
 use crate::cdc::sink::destination::{Destination, SendError};
 use crate::cdc::sink::message::SinkMessage;
 use crate::cdc::sink::service::SinkService;
@@ -53,6 +54,7 @@ pub(super) struct Pipeline<'a> {
     region: RegionId,
     activity: &'a Activity,
     counts: Arc<SinkCounts>,
+    ids: DeliveryIds,
     watch: Watch,
     last_read: PartitionId,
     /// Every event up to this position is either delivered or part of a backlog.
@@ -71,6 +73,7 @@ impl<'a> Pipeline<'a> {
         region: RegionId,
         activity: &'a Activity,
     ) -> Result<Self, RequestError> {
+        let ids = Box::pin(DeliveryIds::load(sinks)).await?;
         let partitions = &sinks.partitions;
         let stored = sinks
             .consumers
@@ -84,6 +87,7 @@ impl<'a> Pipeline<'a> {
             region,
             activity,
             counts: sinks.counts(config.name),
+            ids,
             watch: partitions.watchers.watch(None),
             last_read: PartitionId(0),
             read: position,
@@ -142,7 +146,7 @@ impl<'a> Pipeline<'a> {
     /// Delivers events. Returns only once all events of a removed region have been delivered.
     pub(super) async fn run(mut self) -> Result<(), RequestError> {
         let sinks = self.sinks;
-        let destination = &Destination::new(&sinks.connector, self.config.clone(), self.region);
+        let destination = &Destination::new(sinks, self.config.clone(), self.region);
         let mut in_flight = FuturesUnordered::new();
         let mut storing = FuturesUnordered::new();
         let mut stored_at = Instant::now();
@@ -326,11 +330,11 @@ impl<'a> Pipeline<'a> {
             .notifications
             .into_iter()
             .filter(|(_, _, event)| self.config.accepts(&event.row.record.namespace))
-            .filter_map(|found| SinkMessage::for_notification(found, placement));
+            .filter_map(|found| SinkMessage::for_notification(found, self.ids));
         let changes = page
             .events
             .into_iter()
-            .filter_map(|event| SinkMessage::for_change(event, placement));
+            .filter_map(|event| SinkMessage::for_change(self.ids.of(event.change?), event, placement));
         let mut messages = BTreeMap::<_, Vec<_>>::new();
         for message in notifications.chain(changes) {
             let tenant = message.event.row.record.namespace.tenant();
@@ -393,6 +397,7 @@ impl<'a> Pipeline<'a> {
             self.activity.record_success();
         }
         self.report_lag();
+        self.ids.refresh(self.sinks).await?;
         let letters = self.letters.refresh(self.sinks, self.config.name).await?;
         self.counts.dead_letters.store(letters as u64, Ordering::Relaxed);
         if self.has_advanced {

@@ -24,6 +24,7 @@ use atoll_runtime::telemetry::{NodeCounters, SinkCounts};
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
+use crate::backup::CloneDetector;
 use crate::cdc::region_log::RegionLog;
 use crate::cdc::sink::destination::SinkConnector;
 use crate::cdc::sink::pipeline::Pipeline;
@@ -41,6 +42,7 @@ pub struct SinkService {
     pub placement: Option<PlacementId>,
     pub configs: Vec<SinkConfig>,
     pub connector: Arc<dyn SinkConnector>,
+    pub(crate) clones: Arc<CloneDetector>,
     pub consumers: Arc<ConsumerCatalog>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub counters: Arc<NodeCounters>,

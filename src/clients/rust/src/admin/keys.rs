@@ -68,7 +68,8 @@ open_enum! {
 pub struct UnconfirmedRegion {
     /// Region name.
     pub region: String,
-    /// Whether the region is reachable, in which case it should confirm shortly.
+    /// Whether the region should confirm shortly. `false` if the region or, for a request with a
+    /// session token, any of its nodes is unreachable.
     pub reached: bool,
     /// Whether the region has a different `auth.key` and therefore may never accept the access key.
     pub other_auth_key: bool,

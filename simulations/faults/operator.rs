@@ -34,6 +34,9 @@ pub struct Operator {
     rng: Rng,
     rate: u64,
     crash_percent: u64,
+    has_stale_homes: bool,
+    /// The nodes on which a handover has been delayed. Repeated panics would suspend a partition.
+    delayed: Vec<Site>,
     homed: Namespace,
     mode: Option<&'static str>,
     next: Moment,
@@ -49,6 +52,8 @@ impl Operator {
             rng: Rng::new(params.seed, "operator"),
             rate: if moves { params.workload.handovers } else { 0 },
             crash_percent: params.workload.home_crash_percent,
+            has_stale_homes: params.workload.has_stale_homes,
+            delayed: Vec::new(),
             homed: HOME_NAMESPACE.parse().expect("a valid name"),
             mode: params.workload.home_writes.then_some(HOME_WRITES),
             next: Moment::default(),
@@ -98,6 +103,21 @@ impl Operator {
         true
     }
 
+    /// Restarts a follower of the partition that stores the home setting. The node keeps leading other
+    /// partitions, while its rows still name the old home region.
+    fn delay_handover(&mut self, world: &World, home: RegionId) {
+        for site in world.sites_of(home) {
+            let Some(handles) = world.handles(site) else {
+                continue;
+            };
+            let partition = handles.homes.setting_partition(&self.homed);
+            if !handles.groups.leads(partition) && !self.delayed.contains(&site) {
+                self.delayed.push(site);
+                return world.inject_partition_panic(site, u64::from(partition.0));
+            }
+        }
+    }
+
     fn move_home(&mut self, world: &World) {
         let regions = world.regions();
         let mut endpoint = *self.rng.pick(&regions);
@@ -115,6 +135,9 @@ impl Operator {
         let target = *self.rng.pick(&others);
         if self.rng.percent(self.crash_percent) {
             self.pending_crash = Some((home, world.now() + CRASH_TIMEOUT));
+        }
+        if self.has_stale_homes && endpoint == home {
+            self.delay_handover(world, home);
         }
         let request = configure(&self.homed, "lww", Some(target), self.mode);
         let gateway = world.gateway();

@@ -100,9 +100,16 @@ pub fn params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
     }
     if matches!(
         bug,
-        Mutation::ReleaseWithoutDependencies | Mutation::SkipAcquire | Mutation::SkipRemoteLookup
+        Mutation::ReleaseWithoutDependencies | Mutation::SkipRemoteLookup
     ) {
         return crate::campaigns::handoffs::params_with_nodes(seed, nodes);
+    }
+    if bug == Mutation::SkipAcquire {
+        // Replication lags behind the response of the home region.
+        return RunParams {
+            batch_delay_ms: 500,
+            ..crate::campaigns::handoffs::params_with_nodes(seed, nodes)
+        };
     }
     if bug == Mutation::ForwardWithoutPin {
         return crate::campaigns::secondaries::params(seed, nodes);
@@ -134,7 +141,8 @@ fn biased_params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         ..RunParams::draw_with_nodes(seed, nodes)
     };
     match bug {
-        Mutation::CheckHomeLocally | Mutation::HandOverWithoutDrain => move_homes(&mut params),
+        Mutation::CheckHomeLocally => move_stale_homes(&mut params),
+        Mutation::HandOverWithoutDrain => move_homes(&mut params),
         Mutation::SkipWriteQuorum => {
             params.workload.keys = 2;
             params.workload.majority_percent = 100;
@@ -348,6 +356,17 @@ fn move_homes(params: &mut RunParams) {
         reads_percent: 60,
         ..params.workload.clone()
     };
+}
+
+/// Configures handovers that finish before a follower in the old home region has applied them.
+fn move_stale_homes(params: &mut RunParams) {
+    move_homes(params);
+    params.delay_ms = (10, 20);
+    params.loss_permille = 0;
+    params.faults = Faults::default();
+    params.workload.handovers = 8;
+    params.workload.reads_percent = 30;
+    params.workload.has_stale_homes = true;
 }
 
 /// Configures frequent leader changes under large clock skew. A returning node has not persisted

@@ -177,6 +177,9 @@ fn run_phases(
 ) -> Result<(), String> {
     create_bucket(params, world)?;
     run_healthy(params, world, observed)?;
+    if world.recorder().has_violations() {
+        return Ok(());
+    }
     let until = world.now() + params.duration;
     for client in clients(params, world, Phase::Faulty, observed) {
         world.spawn_client(client.run(until));

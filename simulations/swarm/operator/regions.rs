@@ -54,7 +54,9 @@ const ISOLATED_PERCENT: u64 = 60;
 /// Percentage of these regions that keep running. The others deliver only their delayed frames.
 const RUNNING_PERCENT: u64 = 40;
 /// Maximum time from the first attempt to evict a partitioned region until the partition ends.
-const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(5);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(1500);
+/// Time until the other regions report a partitioned region as unreachable.
+const DETECTION_TIME: Duration = Duration::from_millis(1200);
 /// Percentage of decommissions that are first canceled, and the maximum delay of the cancellation.
 const CANCELED_PERCENT: u64 = 25;
 const CANCEL_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -392,6 +394,9 @@ impl Activity for Eviction {
             context.now()
         };
         let mut failed_at = Box::pin(with_backlog(context, region, failure)).await;
+        if is_isolated {
+            context.sleep(DETECTION_TIME).await;
+        }
         let reconnect = async {
             if is_isolated {
                 context.sleep(context.rng().up_to(RECONNECT_DELAY_MAX)).await;

@@ -46,7 +46,7 @@ impl Canary {
     pub fn all_in(bytes: &[u8]) -> impl Iterator<Item = Self> {
         bytes
             .windows(PREFIX.len() + DIGITS)
-            .filter(|window| window.starts_with(PREFIX.as_bytes()))
+            .filter(|window| window[0] == PREFIX.as_bytes()[0] && window.starts_with(PREFIX.as_bytes()))
             .map(|window| Self(String::from_utf8_lossy(window).into_owned()))
     }
 }

@@ -49,7 +49,7 @@ impl EngineApi {
             access: Arc::clone(&state.access),
             status: Arc::clone(&state.status),
             render_metrics: parts.render_metrics,
-            document: DOCUMENT.clone(),
+            document: || DOCUMENT.clone(),
             checker: Arc::clone(&state.health_checker),
         };
         let native = NativeApi {

@@ -175,7 +175,7 @@ pub struct HealthApi {
     pub access: Arc<AccessCatalog>,
     pub status: Arc<StatusReporter>,
     pub render_metrics: RenderMetrics,
-    /// The OpenAPI document.
-    pub(crate) document: Bytes,
+    /// Returns the OpenAPI document. It is generated on first use, so that it delays no start.
+    pub(crate) document: fn() -> Bytes,
     pub(crate) checker: Arc<HealthChecker>,
 }

@@ -125,5 +125,5 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
 
 async fn document(api: &HealthApi) -> HttpResult {
     let json = HeaderValue::from_static("application/json");
-    Ok(responses::raw(StatusCode::OK, json, api.document.clone()))
+    Ok(responses::raw(StatusCode::OK, json, (api.document)()))
 }

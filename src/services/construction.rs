@@ -148,10 +148,10 @@ impl ServiceLayer {
         let feeds = component!(Feeds:
             node.{access, scope, namespaces, consumers, health, identity, clock, database, groups},
             log, iam, retention, frontier, placement, executor);
+        let connector = Arc::clone(&parts.sinks);
         let backups = backup_service(cluster, node, metadata, coordinator, &placement_admin, parts);
         let clones = Arc::new(CloneDetector::new(&backups));
         let configs = cluster.sinks.clone();
-        let connector = Arc::clone(&parts.sinks);
         let sinks = component!(SinkService:
             node.{namespaces, consumers, counters, identity, clock, groups, partitions},
             configs, connector, clones, log, iam, admitter, objects, placement);

@@ -130,7 +130,15 @@ impl Activity for Clones {
         }
         context.world(World::stop_clone).await;
         check_sinks(context).await;
-        let changes = context.world(|world| world.external().changes()).await;
+        let mut changes = context.world(|world| world.external().changes()).await;
+        // The cluster has abandoned the cold data of a removed region, whose exact image is
+        // indistinguishable from a reboot (decision 0098).
+        for region in context.params().machines().region_ids() {
+            if matches!(method, CopyMethod::Image) && !context.regions().contains(&region) {
+                let prefix = format!("cold/atoll/simulated/{region}/");
+                changes.retain(|change| !change.path.starts_with(&prefix));
+            }
+        }
         if let Some(change) = changes.iter().find(|change| change.sender == CLONE) {
             context.violation(
                 Property::Safety,

@@ -111,7 +111,7 @@ impl Handovers {
         is_moving: bool,
     ) -> Result<(), RequestError> {
         let checked = self.homes.check(namespace, PartitionScope::All);
-        checked.map_err(|error| RequestError::Conflict(error.to_string()))?;
+        checked.map_err(|error| RequestError::unavailable(error.to_string()))?;
         if is_moving {
             self.wait_until_verified().await?;
         }
@@ -158,7 +158,7 @@ impl Handovers {
             return Ok(());
         }
         let waiting = NotHome::missing_writes(self.identity.region, takeover.from);
-        Err(RequestError::Conflict(waiting.to_string()))
+        Err(RequestError::unavailable(waiting.to_string()))
     }
 
     /// Runs the second handover step in the old home: drains in-flight operations, then records the

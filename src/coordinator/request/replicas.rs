@@ -153,7 +153,7 @@ impl Replicas {
     /// Runs [`Self::catch_up_with_region`] on behalf of a client. If `scope` spans several
     /// partitions, first acquires a permit to limit how many such requests the client runs
     /// concurrently. The caller must apply the client's timeout.
-    pub(crate) async fn catch_up_for_client(
+    pub async fn catch_up_for_client(
         &self,
         scope: PartitionScope,
         admission: Option<&Admission>,

@@ -534,3 +534,17 @@ async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable()
     }
     cluster.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_without_a_quorum_returns_settings_only_to_eventual_reads() {
+    let mut cluster = TestCluster::builder().region("us", 3).start().await;
+    cluster.stop_node("us-2").await;
+    cluster.stop_node("us-3").await;
+    // Outlasts the leader's lease.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let node = cluster.node("us-1");
+    node.api("GET /v1/data/shop", &[], "").await.expect(503);
+    let eventual = [("atoll-consistency", "eventual")];
+    node.api("GET /v1/data/shop", &eventual, "").await.expect(200);
+    cluster.stop().await;
+}

@@ -289,6 +289,16 @@ async fn get(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let data_headers = parse_headers(api, http)?;
     let query = Query::Configuration(namespace.clone());
     let request = http.request(api, namespace, Action::Read(query))?;
+    // A lagging node would omit a change that its region has acknowledged.
+    if data_headers.level != Some(Consistency::Eventual) {
+        let admission = http.admission();
+        let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+        let catching_up = Box::pin(api.executor.replicas.catch_up_for_client(scope, Some(&admission)));
+        let reason = "this node cannot catch up with the rest of its region: use another node, or send \
+                      Atoll-Consistency: eventual to read settings that may be outdated";
+        let caught_up = timeout(data_headers.timeout.unwrap_or(request.timeout), catching_up).await;
+        caught_up.map_err(|_| RequestError::unavailable(reason))??;
+    }
     Ok(execute(api, http, &data_headers, &request).await)
 }
 

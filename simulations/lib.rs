@@ -69,13 +69,13 @@ use crate::runner::{corpus, scenarios};
 /// Runs whole clusters on simulated clocks, networks and disks, and checks their invariants.
 #[derive(Debug, Parser)]
 #[command(name = "simulate")]
-#[command(group(ArgGroup::new("campaign").conflicts_with_all(["nodes", "mutations", "scenarios", "scenario", "bug"])))]
+#[command(group(ArgGroup::new("campaign").conflicts_with_all(["nodes", "mutations", "scenarios", "scenario"])))]
 struct Arguments {
     /// Replay one seed, and print its last events if it fails.
     #[arg(long, conflicts_with_all = ["seeds", "minutes"])]
     seed: Option<u64>,
     /// Number of seeds to run.
-    #[arg(long, default_value_t = 100)]
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
     /// First seed to run.
     #[arg(long, default_value_t = 1)]
@@ -150,6 +150,7 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["seeds", "nodes", "twice", "minutes", "mutations", "scenarios", "bug"], value_name = "NAME")]
     scenario: Option<String>,
     /// Search for a seed that detects this mutation, or enable it for the run given by --seed.
+    /// A campaign option such as --swarm replaces the mutation's predefined runs.
     #[arg(long, conflicts_with_all = ["seeds", "minutes", "twice", "scenarios"], value_name = "NAME")]
     bug: Option<String>,
     /// With --seed: write all events to this file.
@@ -171,6 +172,10 @@ pub fn main() -> ExitCode {
         Some(found) => found,
         None => None,
     };
+    if let Err(problem) = arguments.selection.validate() {
+        eprintln!("{problem}");
+        return ExitCode::FAILURE;
+    }
     if let Some(jobs) = arguments.jobs {
         campaign::JOBS.get_or_init(|| jobs);
     }
@@ -188,17 +193,20 @@ pub fn main() -> ExitCode {
         (arguments.tickets, Campaign::Tickets),
         (arguments.departures, Campaign::Departures),
     ];
-    let campaign = flags
+    let selected = flags
         .into_iter()
-        .find_map(|(is_set, campaign)| is_set.then_some(campaign))
-        .unwrap_or(Campaign::Faults { nodes });
+        .find_map(|(is_set, campaign)| is_set.then_some(campaign));
+    let campaign = selected.unwrap_or(Campaign::Faults { nodes });
     let passed = match arguments.seed {
         seed if arguments.scenario.is_some() => {
             let name = arguments.scenario.unwrap_or_default();
             scenarios::run_one(&name, seed, arguments.logs, arguments.trace.as_deref())
         }
         Some(seed) => {
-            let params = bug.map_or_else(|| campaign.params(seed), |bug| corpus::params(seed, nodes, bug));
+            let params = match (bug, selected) {
+                (Some(bug), None) => corpus::params(seed, nodes, bug),
+                _ => campaign.params(seed),
+            };
             campaign::replay_seed(&params, bug, arguments.logs, arguments.trace.as_deref())
         }
         None if arguments.topologies => hubs::traffic::compare(),
@@ -208,7 +216,7 @@ pub fn main() -> ExitCode {
             handoffs::lookups::check(arguments.first..arguments.first + arguments.seeds, nodes)
         }
         None if arguments.twice => campaign::check_determinism(arguments.first, campaign, arguments.seeds),
-        None if arguments.mutations || bug.is_some() => corpus::check(bug, nodes),
+        None if arguments.mutations || bug.is_some() => corpus::check(bug, nodes, selected),
         None if arguments.scenarios => scenarios::run_all(),
         None => match arguments.minutes {
             Some(minutes) => campaign::for_minutes(campaign, minutes),

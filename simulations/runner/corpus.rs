@@ -11,7 +11,7 @@ use crate::campaigns::rollback::Rollback;
 use crate::campaigns::splits::Case;
 use crate::campaigns::splits::faults::{AimedFault, LeaderFault};
 use crate::campaigns::{departures, locks, lost_quorum, packs, regions, tickets, upgrades};
-use crate::runner::campaign::{on_all_cores, run_and_trace_failure, show_failure};
+use crate::runner::campaign::{Campaign, on_all_cores, run_and_trace_failure, show_failure};
 use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, RunParams};
 use crate::runner::run::run;
 use crate::runner::scenarios::{outage_beyond_retention, with_stray_rows};
@@ -445,20 +445,22 @@ fn found_by(params: &RunParams, bug: Option<Mutation>) -> String {
 
 /// Runs seeds until `bug` is detected and prints the result. Returns `true` if a seed fails with
 /// the bug and passes without it.
-fn detect(bug: Mutation, nodes: u64) -> bool {
+fn detect(bug: Mutation, nodes: u64, campaign: Option<Campaign>) -> bool {
     let name = match nodes {
         1 => format!("{bug:?}"),
         nodes => format!("{bug:?} ({nodes} nodes)"),
     };
     for seeds in 1..=SEEDS_MAX {
-        let params = params(seeds, nodes, bug);
+        let params = campaign.map_or_else(|| params(seeds, nodes, bug), |campaign| campaign.params(seeds));
         let detected_by = found_by(&params, Some(bug));
         if detected_by.is_empty() {
             continue;
         }
         let without = found_by(&params, None);
         if without.is_empty() {
-            println!("{name:<26} found within {seeds:>3} seeds by {detected_by}");
+            println!(
+                "{name:<26} found within {seeds:>3} seeds by {detected_by} (replay with --seed {seeds})"
+            );
         } else {
             println!("{name:<26} seed {seeds} also FAILS without the mutation: {without}");
         }
@@ -469,8 +471,8 @@ fn detect(bug: Mutation, nodes: u64) -> bool {
 }
 
 /// Tests the whole corpus, or just the mutation `only` with `nodes` nodes per region. Returns
-/// `true` if all were detected.
-pub fn check(only: Option<Mutation>, nodes: u64) -> bool {
+/// `true` if all were detected. A `campaign` replaces the predefined runs.
+pub fn check(only: Option<Mutation>, nodes: u64, campaign: Option<Campaign>) -> bool {
     let bugs: Vec<(Mutation, u64)> = match only {
         Some(bug) => vec![(bug, nodes)],
         None => {
@@ -481,7 +483,7 @@ pub fn check(only: Option<Mutation>, nodes: u64) -> bool {
     };
     let started = Instant::now();
     let all = bugs.len();
-    let found = on_all_cores(bugs.into_iter(), |(bug, nodes)| detect(bug, nodes));
+    let found = on_all_cores(bugs.into_iter(), |(bug, nodes)| detect(bug, nodes, campaign));
     let seconds = started.elapsed().as_secs();
     println!("{found} of {all} known bugs were found ({seconds} s)");
     found == all

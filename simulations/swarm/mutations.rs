@@ -6,6 +6,12 @@ use super::{Feature, Selection, Shape};
 
 /// Returns the runs that expose `bug`, or `None` if another campaign detects it.
 pub fn selection(bug: Mutation) -> Option<Selection> {
+    storage(bug)
+        .or_else(|| procedures(bug))
+        .or_else(|| deletion_and_security(bug))
+}
+
+fn storage(bug: Mutation) -> Option<Selection> {
     Some(match bug {
         // Basic workloads.
         Mutation::MergeOnlyTwoSiblings | Mutation::MergeDropsOlderFields => only(1, 1, &[Feature::Merges]),
@@ -54,6 +60,12 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
             only(1, 1, &[Feature::Backups])
         }
 
+        _ => return None,
+    })
+}
+
+fn procedures(bug: Mutation) -> Option<Selection> {
+    Some(match bug {
         // Node and region procedures.
         Mutation::SweepUnknownShards => only(1, 3, &[Feature::RestoreMajority, Feature::ExplicitScheme]),
         Mutation::WaitForDivergedQuorum | Mutation::DeleteBeforeMerge | Mutation::ReadDivergedReplica => {
@@ -90,6 +102,12 @@ pub fn selection(bug: Mutation) -> Option<Selection> {
         Mutation::KeepEvictedHomes => only(3, 1, &[Feature::EvictRegions, Feature::MoveHomes]),
         Mutation::EvictWithoutPlacementSurvey => only(3, 1, &[Feature::EvictRegions, Feature::Placements]),
 
+        _ => return None,
+    })
+}
+
+fn deletion_and_security(bug: Mutation) -> Option<Selection> {
+    Some(match bug {
         // Deletion.
         Mutation::RestoreErasedKeys => only(1, 1, &[Feature::Erasures, Feature::Backups]),
         Mutation::AwaitIdleRegions => only(2, 1, &[Feature::Lifecycle]),

@@ -75,6 +75,21 @@ pub struct Selection {
     pub shape: Option<Shape>,
 }
 
+impl Selection {
+    /// Checks that every requested feature can run in the requested shape.
+    pub fn validate(&self) -> Result<(), String> {
+        let Some(shape) = self.shape else { return Ok(()) };
+        let mut needed = self.only.iter().copied().flat_map(with_prerequisites);
+        match needed.find(|feature| !(feature.definition().fits)(shape)) {
+            Some(feature) => Err(format!(
+                "{} cannot run in a {shape} cluster; change or omit --shape",
+                feature.name()
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
 /// The shape and the features of one run.
 #[derive(Debug, Clone)]
 pub struct Plan {

@@ -22,6 +22,7 @@ pub struct SimChunks {
 impl SimChunks {
     /// Opens the chunk store on a disk.
     pub fn open(disk: &Arc<SimDisk>, clock: Arc<dyn Clock>) -> Self {
+        disk.index_adopted_chunks();
         Self {
             memory: MemoryChunks::open(disk.chunks(), clock),
             disk: Arc::clone(disk),

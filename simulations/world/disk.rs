@@ -13,6 +13,7 @@ use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{
     Durability, Family, ReserveShare, Store, StoreError, StoreView, Visit, WriteSet,
 };
+use atoll_storage::internals::manifest_references;
 use atoll_storage::{ChunkMemory, FailedWrite, MemoryShards, MemoryStore};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -57,6 +58,8 @@ struct State {
     /// the end of the tick.
     is_powered_off: bool,
     generation_seen: u64,
+    /// Whether the chunks come from another store, and no process has indexed them yet.
+    has_unindexed_chunks: bool,
     /// The cipher of the latest process.
     cipher: Option<Arc<Cipher>>,
 }
@@ -139,6 +142,7 @@ impl SimDisk {
     /// Takes over the chunks and shards of `previous`.
     pub fn keep_object_data(&mut self, previous: &Self) {
         self.chunks = previous.chunks();
+        self.state.get_mut().has_unindexed_chunks = true;
         self.shards = Arc::clone(&previous.shards);
         for (copy, previous) in previous.copies() {
             self.create_copy(copy);
@@ -151,6 +155,18 @@ impl SimDisk {
             disk.expect("no process has opened the copy")
                 .keep_object_data(&previous);
         }
+    }
+
+    /// Restores the references of adopted manifests, as the replay of segment files does.
+    pub(super) fn index_adopted_chunks(&self) {
+        if !self.state.lock().has_unindexed_chunks {
+            return;
+        }
+        let chunks = self.chunks.intact().into_iter();
+        let manifests = chunks.filter_map(|(id, bytes)| manifest_references(id, &bytes));
+        let sets: Vec<WriteSet> = manifests.map(|(_, references)| references).collect();
+        let written = self.memory.write(&sets, Durability::Synced);
+        self.state.lock().has_unindexed_chunks = written.is_err();
     }
 
     /// Returns the copies of placements on this disk.

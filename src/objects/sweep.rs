@@ -179,7 +179,7 @@ impl Sweeper {
             if !is_over() {
                 return owner;
             }
-            pause = PAUSE.max(Throttle::HALF.delay(started));
+            pause = PAUSE.max(Throttle::HALF.delay_after(pause, started));
             let stalled_before = self.clock.latest_time().minus(BACKUP_STALL);
             if self
                 .unarchived_since()

@@ -20,7 +20,8 @@ pub(super) fn reference_key(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
 }
 
 /// If a chunk is a manifest, returns the chunks that it lists and the writes that index them.
-pub(super) fn manifest_references(id: ChunkId, bytes: &[u8]) -> Option<(Vec<ChunkId>, WriteSet)> {
+#[must_use]
+pub fn manifest_references(id: ChunkId, bytes: &[u8]) -> Option<(Vec<ChunkId>, WriteSet)> {
     let listed: Vec<ChunkId> = manifest::decode(bytes)?.iter().map(|chunk| chunk.id).collect();
     let mut references = WriteSet::new();
     for chunk in listed.iter().chain([&id]) {

@@ -1,5 +1,6 @@
 //! Items that only tests and benchmarks use. Production code must not import them.
 
+pub use crate::chunk_references::manifest_references;
 pub use crate::disks::marker::DiskRegistry;
 pub use crate::identity::{decode as decode_identity, encode as encode_identity};
 pub use crate::pack_catalog::IndexEntry;

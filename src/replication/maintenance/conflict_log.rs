@@ -30,8 +30,8 @@ use crate::maintenance::error::ScanError;
 /// Minimum pause between conflict log scans when no quotas are configured. In that case only the
 /// number of entries is limited.
 const PAUSE_WITHOUT_QUOTAS: Duration = Duration::from_secs(30);
-/// Limits conflict log scans to a fifth of one core.
-const THROTTLE: Throttle = Throttle::new(4);
+/// Limits conflict log scans to a fifth of one core. The maximum applies after a stalled scan.
+const THROTTLE: Throttle = Throttle::new(4).at_most(Duration::from_secs(60));
 /// Minimum interval between two warnings about evicted entries.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of conflict log entries deleted in one write. Keeps the write small enough to be

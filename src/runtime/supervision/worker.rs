@@ -19,6 +19,8 @@ const DELAY_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const EXTERNAL_RETRY: Backoff = Backoff::new(Duration::from_secs(2), DELAY_MAX);
 /// Maximum pause between two steps of a run. A longer step has been prolonged by an outage.
 const STEP_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Pause between two runs that is permitted however short the previous pause was.
+const FIRST_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// A periodic job. Runs never overlap, and shutdown cancels a run at its current `await`.
 ///
@@ -229,6 +231,13 @@ impl Throttle {
     /// Returns the pause for a step that has been running since `started`.
     pub fn delay(self, started: Instant) -> Duration {
         started.elapsed().saturating_mul(self.factor).min(self.pause_max)
+    }
+
+    /// Like [`Self::delay`], but a pause of over 30 seconds is at most twice the `previous` pause. One
+    /// run that an outage has prolonged then cannot suspend the work.
+    pub fn delay_after(self, previous: Duration, started: Instant) -> Duration {
+        self.delay(started)
+            .min(previous.saturating_mul(2).max(FIRST_PAUSE_MAX))
     }
 
     /// Sleeps for [`Self::delay`], but for at most ten seconds.

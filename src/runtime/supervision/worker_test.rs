@@ -89,6 +89,15 @@ async fn external_failure_is_retried_before_a_long_interval_ends() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pause_after_a_prolonged_run_at_most_doubles() {
+    let started = Instant::now();
+    tokio::time::advance(ms(1_000_000)).await;
+    for (previous, expected) in [(0, 30_000), (100_000, 200_000), (900_000, 1_000_000)] {
+        assert_eq!(Throttle::HALF.delay_after(ms(previous), started), ms(expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn fixed_rate_neither_drifts_nor_bursts() {
     for (stall, expected) in [(101, [102, 200, 300]), (1049, [1050, 1150, 1250])] {
         let (_root, worker) = start(EVERY.fixed_rate(), 10, |_| Ok(Next::Scheduled));

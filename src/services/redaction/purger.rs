@@ -504,6 +504,7 @@ pub(super) struct PurgeWorker {
     pending: Arc<Notify>,
     rounds: BTreeMap<(ErasureId, Stage), Round>,
     next_compaction: Instant,
+    pause: Duration,
 }
 
 impl PurgeWorker {
@@ -513,6 +514,7 @@ impl PurgeWorker {
             pending,
             rounds: BTreeMap::new(),
             next_compaction: Instant::now(),
+            pause: Duration::ZERO,
         }
     }
 }
@@ -554,7 +556,8 @@ impl Worker for PurgeWorker {
             }
         }
         let compacted = purger.compact(&ready, &finished).await;
-        self.next_compaction = Instant::now() + COMPACTION_THROTTLE.delay(started);
+        self.pause = COMPACTION_THROTTLE.delay_after(self.pause, started);
+        self.next_compaction = Instant::now() + self.pause;
         if let Err(failure) = compacted {
             // Repeat the rounds, because reopening the store may have undone their deferred writes.
             self.rounds.clear();

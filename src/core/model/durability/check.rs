@@ -141,6 +141,14 @@ impl Check {
         if self.intent == Intent::Destroy && data.is_unreadable() && !targets.is_empty() {
             return Some(Hazard::LastCopy);
         }
+        let loses_quorum = data
+            .quorum
+            .as_ref()
+            .is_some_and(|quorum| quorum.spare(targets).is_none());
+        // A target that the surveying node cannot reach may be part of a quorum without that node.
+        if self.intent == Intent::Stop && self.has_unknown_target && loses_quorum {
+            return Some(Hazard::NoQuorum);
+        }
         let may_hold = self.has_unknown_target && self.intent != Intent::Stop && data.is_degraded();
         if data.elsewhere == Elsewhere::ColdStore || !(may_hold || data.is_on_any(targets)) {
             return None;
@@ -155,10 +163,6 @@ impl Check {
             return may_return.then_some(Hazard::LastCopy);
         }
         let gone = targets | &self.departing;
-        let loses_quorum = data
-            .quorum
-            .as_ref()
-            .is_some_and(|quorum| quorum.spare(targets).is_none());
         match (self.intent, data.tolerance_without(&gone)) {
             (Intent::Retire, _) if !data.is_degraded() => None,
             (_, None) => Some(Hazard::Unreadable),

@@ -92,6 +92,8 @@ fn each_intent_is_safe_only_with_enough_other_copies() {
         (also(Nowhere, stripe("a", 2, 1)), "x", [true, false, false]),
         (rows("abc", "abc"), "a", [true, true, true]),
         (rows("abc", "ab"), "a", [false, false, true]),
+        (rows("ab", "ab"), "x", [true, true, true]),
+        (rows("a", ""), "x", [false, false, true]),
     ] {
         let verdicts = [Intent::Stop, Intent::Destroy, Intent::Retire].map(|intent| {
             let mut check = Check::new(intent, nodes(targets));

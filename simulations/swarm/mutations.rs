@@ -143,6 +143,11 @@ fn deletion_and_security(bug: Mutation) -> Option<Selection> {
         Mutation::IgnoreDataKeyCopy => only(1, 3, &[Feature::Encryption, Feature::LoseMajority]),
         Mutation::ConfirmForUnreachableNodes => only(1, 3, &[Feature::AccessKeys, Feature::Partitions]),
         Mutation::FailKmsWriteDuringElection => only(1, 3, &[Feature::Sse]),
+        Mutation::OmitDeliveryTimestamp => {
+            only(1, 1, &[Feature::Clones, Feature::Sinks, Feature::ExternalFaults])
+        }
+        Mutation::EncryptWithStaleKmsKey => only(1, 3, &[Feature::KmsKeys, Feature::StaleMetadata]),
+        Mutation::RejectKeyWithoutRefresh => only(1, 3, &[Feature::AccessKeys, Feature::StaleMetadata]),
         Mutation::DeliverFromClone => only(1, 1, &[Feature::Clones, Feature::Sinks]),
         Mutation::ChangeDeliveryIds => only(1, 1, &[Feature::Sinks, Feature::Upgrade, Feature::Crashes]),
         Mutation::IgnoreBucketEncryption => only(1, 1, &[Feature::Sse]),

@@ -176,10 +176,18 @@ struct AccessKeys {
 impl AccessKeys {
     /// Takes one key from its creation to its revocation.
     async fn cycle(&self, context: &Context) {
-        let created = context.send(Target::Any, &creation()).await;
+        let origin = context.random_region();
+        let created = context.send(origin, &creation()).await;
         let Some(mut current) = Credentials::parse(&created) else {
             return;
         };
+        // No node of the creating region may reject the key, even before the confirmation.
+        let is_rolled_back = [Feature::RestoreMajority, Feature::LoseMajority]
+            .into_iter()
+            .any(|feature| context.plan().has(feature));
+        if !is_rolled_back && context.regions().contains(&origin) {
+            current.check_in(context, origin, Access::Granted).await;
+        }
         let regions = confirmed_regions(context, &created).await;
         current.check(context, &regions, Access::Granted).await;
 

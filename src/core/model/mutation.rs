@@ -273,6 +273,12 @@ pub enum Mutation {
     DeliverFromClone,
     /// An upgrade changes the delivery IDs of existing events.
     ChangeDeliveryIds,
+    /// A delivery ID never includes the timestamp, so a clone reuses the IDs of its original.
+    OmitDeliveryTimestamp,
+    /// A node encrypts new objects with the KMS keys of its outdated replica.
+    EncryptWithStaleKmsKey,
+    /// A node rejects credentials without catching up with its region.
+    RejectKeyWithoutRefresh,
     /// An object is stored without the default encryption of its bucket.
     IgnoreBucketEncryption,
     /// The SSE-C headers of uploads and downloads are ignored.

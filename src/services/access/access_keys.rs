@@ -189,6 +189,7 @@ impl AccessKeyAdmin {
     /// Waits briefly until this node has the key changes that its region has committed. Returns
     /// whether it has them.
     pub async fn catch_up(&self) -> bool {
+        inject_bug!(RejectKeyWithoutRefresh, return true);
         let scope = PartitionScope::Partition(SYSTEM_PARTITION);
         let read = async { self.replicas.catch_up_with_region(scope).await.is_ok() };
         self.groups.is_single_node() || timeout(PEER_TIMEOUT, self.refreshes.run(read)).await == Ok(true)

@@ -128,13 +128,18 @@ impl KmsKeys {
         name: KmsKeyName,
         admission: &Admission,
     ) -> Result<(KmsKeyId, Secret), KmsError> {
-        // A node that has missed a destruction would acknowledge an object that nobody can read.
+        // A node that has missed a destruction would acknowledge an unreadable object.
         // The wait outlasts several elections, unlike the timeout of a step (decision 0137).
         let unverified = |error: RequestError| {
             RequestError::unavailable(format!(
                 "cannot verify KMS key {name}, so nothing was stored: {error}"
             ))
         };
+        inject_bug!(EncryptWithStaleKmsKey, {
+            if let Some(key) = self.find(tenant, name, |key| key.secret.is_some()).await? {
+                return Ok((key.id, self.open(tenant, &key)?));
+            }
+        });
         inject_bug!(FailKmsWriteDuringElection, {
             let caught_up = timeout(Duration::from_millis(500), self.settings_store.catch_up()).await;
             caught_up.map_err(|_| unverified(RequestError::unavailable("no leader")))??;

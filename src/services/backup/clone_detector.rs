@@ -1,4 +1,4 @@
-//! Infers from the owners of a region's external targets whether this cluster is a clone
+//! Infers from the owners of the external targets whether this cluster is a clone
 //! (decision 0137).
 
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use atoll_core::config::BackupConfig;
 use atoll_core::inject_bug;
 use atoll_core::model::services::ownership::{Relation, TargetOwner, relation};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -32,7 +33,9 @@ struct Findings {
 pub(crate) struct CloneDetector {
     sites: Arc<Sites>,
     io: Arc<dyn BackupIo>,
-    /// The backups that this region writes.
+    clock: Arc<ClusterClock>,
+    started_at: Instant,
+    /// The backups that any region writes.
     backups: Vec<BackupConfig>,
     findings: Mutex<Findings>,
 }
@@ -40,19 +43,21 @@ pub(crate) struct CloneDetector {
 impl CloneDetector {
     pub(crate) fn new(service: &BackupService) -> Self {
         let mut backups = service.configs.clone();
-        backups.retain(|config| config.region == Some(service.identity.region));
+        backups.retain(|config| config.region.is_some());
         Self {
             sites: Arc::clone(&service.sites),
             io: Arc::clone(&service.io),
+            clock: Arc::clone(&service.clock),
+            started_at: Instant::now(),
             backups,
             findings: Mutex::default(),
         }
     }
 
-    /// Returns whether another cluster owns a target of this region, and this cluster owns none.
+    /// Returns whether another cluster owns a target, and this cluster owns none.
     /// Unreachable targets are no evidence, so that their outage does not spread.
     pub(crate) async fn is_suspected_clone(&self) -> bool {
-        inject_bug!(DeliverFromClone, return false);
+        inject_bug!(DeliverFromClone | OmitDeliveryTimestamp, return false);
         if self.findings.lock().is_original {
             return false;
         }
@@ -75,10 +80,20 @@ impl CloneDetector {
             };
             current.push((owner, since));
         }
-        if !current.is_empty() {
+        if !current.is_empty() || targets.is_empty() {
             findings.owners = current;
         }
         !findings.is_original && !findings.owners.is_empty()
+    }
+
+    /// Returns `false` for the backup of an unreachable region, whose recent history is missing even
+    /// in the original cluster. A node that has just started may not be connected yet.
+    fn is_evidence(&self, config: &BackupConfig) -> bool {
+        let peers = &self.sites.log.peers;
+        let Some(writer) = config.region.and_then(|region| peers.region(&region)) else {
+            return config.region == Some(self.sites.local.region);
+        };
+        self.started_at.elapsed() < LEASE || writer.is_reachable(self.clock.tick(), peers.timeout_ms())
     }
 
     async fn targets(&self) -> Vec<Target> {
@@ -88,7 +103,9 @@ impl CloneDetector {
             .filter_map(|claim| claim.upgrade()?.cold_store())
             .collect();
         for config in &self.backups {
-            if let Ok(Ok(target)) = timeout(READ_TIMEOUT, Target::open(&self.io, &config.target)).await {
+            if self.is_evidence(config)
+                && let Ok(Ok(target)) = timeout(READ_TIMEOUT, Target::open(&self.io, &config.target)).await
+            {
                 targets.push(target);
             }
         }

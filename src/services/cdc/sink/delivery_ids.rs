@@ -69,6 +69,7 @@ impl DeliveryIds {
 
     pub(super) fn of(self, change: ChangeId) -> String {
         let id = change.event_id(self.placement);
+        inject_bug!(OmitDeliveryTimestamp, return id);
         if self.cutover.is_some_and(|cutover| change.hlc.wall() >= cutover) {
             format!("{id}:{}", change.hlc)
         } else {

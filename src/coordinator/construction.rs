@@ -113,13 +113,13 @@ impl Coordinator {
             node.{identity, clock, peers, partitions, health}, max_staleness);
         let home_claims = component!(HomeClaims:
             node.{identity, peers, groups, namespaces, homes}, replicas);
-        let guarantees = component!(Guarantees:
-            node.{identity, local_replica, groups, namespaces, peers},
-            regions, replicas, sessions, global_quorum, staleness, home_claims);
-        let reader = component!(Reader: node.{identity, clock, database, partitions, namespaces, quotas});
         let covered_nodes = Arc::default();
         let lost_writes = component!(LostWrites:
             node.{identity, peers, groups, partitions, local_replica}, raft, covered_nodes);
+        let guarantees = component!(Guarantees:
+            node.{identity, local_replica, groups, namespaces, peers},
+            regions, replicas, sessions, global_quorum, staleness, home_claims, lost_writes);
+        let reader = component!(Reader: node.{identity, clock, database, partitions, namespaces, quotas});
         let writer = component!(Writer:
             node.{clock, counters, peers, partitions, namespaces},
             handles, leader_writes, lost_writes, replicas);

@@ -23,6 +23,7 @@ use crate::consistency::sessions::Sessions;
 use crate::consistency::staleness::Staleness;
 use crate::request::Replicas;
 use crate::request::execution::Execution;
+use crate::request::lost_writes::LostWrites;
 use crate::request::replicas::ResyncPending;
 use crate::request::response::QueryOutput;
 use crate::routing::home_claims::{Home, HomeClaim, HomeClaims};
@@ -78,6 +79,7 @@ pub struct Guarantees {
     pub global_quorum: Arc<GlobalQuorum>,
     pub(crate) staleness: Arc<Staleness>,
     pub(crate) home_claims: Arc<HomeClaims>,
+    pub(crate) lost_writes: Arc<LostWrites>,
 }
 
 impl Guarantees {
@@ -402,6 +404,10 @@ impl<'a> Guard<'a> {
             let timed_out =
                 |_| execution.timeout_error("this node did not catch up with the rest of its region");
             caught_up.map_err(timed_out)??;
+        }
+        if !skips_read_index && !request.namespace.is_system() && guarantees.lost_writes.is_unverified(scope)
+        {
+            Box::pin(guarantees.lost_writes.wait(execution)).await?;
         }
         if execution.level == Some(Consistency::GlobalQuorum) {
             self.catch_up_with_majority().await?;

@@ -49,10 +49,7 @@ impl Writer {
     ) -> Result<QueryResult, RequestError> {
         let partition = execution.scope.single_partition();
         if self.lost_writes.may_undo(partition, transaction) {
-            let recovering = Box::pin(self.lost_writes.wait_until_recovered(partition));
-            let cause = "this region did not recover the writes from before its restart";
-            let recovered = timeout_at(execution.deadline, recovering).await;
-            recovered.map_err(|_| execution.timeout_error(cause))?;
+            Box::pin(self.lost_writes.wait(execution)).await?;
         }
         if let (Some(reads), Some(node)) = (&self.replicas.read_index, execution.request.origin.node)
             && execution.request.needs_local_apply()
@@ -132,6 +129,20 @@ impl Writer {
             }
         };
         Ok(vectors.into_iter().collect())
+    }
+
+    /// Like [`Self::settled_vectors`], but fails unless the vectors also cover the writes that a
+    /// rollback has left only on other nodes or regions.
+    pub async fn verified_vectors(&self) -> Result<ErasureVectors, RequestError> {
+        let is_verified = self.lost_writes.wait_until_verified().await;
+        let vectors = self.settled_vectors().await?;
+        if !is_verified || self.lost_writes.is_unverified(PartitionScope::All) {
+            return Err(RequestError::unavailable(
+                "other nodes or regions may have writes that this region lost in a restart, so nothing was \
+                 changed: start them, remove them if they are lost, or use another region",
+            ));
+        }
+        Ok(vectors)
     }
 
     /// Waits for all pending writes to finish, including writes whose clients have disconnected.

@@ -58,7 +58,7 @@ impl Salvager {
         let (summary, remedy) = if stalls.contains(&true) {
             (
                 "writes are blocked until nodes that were restored from snapshots have a quorum to merge newer writes",
-                "Start the unreachable nodes, or run `atoll node recover` if they are lost.",
+                "Start the unreachable nodes, or run `atoll node recover` if they are lost. If all nodes are running and an upgrade is not finalized, run it without node names.",
             )
         } else {
             (
@@ -86,6 +86,8 @@ impl Salvager {
                 tracing::info!(%region, %group, %reason, "failed to rebuild a group with diverged replicas; retrying");
             }
         }
+        self.teardowns.end_preparations();
+        self.recovery.release_abandoned_rebuilds().await;
     }
 
     fn unmerged_nodes(&self) -> BTreeMap<(GroupId, Term), BTreeSet<NodeId>> {
@@ -112,11 +114,6 @@ impl Salvager {
             self.on_response(group, teardown, node, leader, response.as_ref());
         });
         tracing::debug!(region = %self.consensus.region, %group, ?leader, ?response, "requested a merge");
-        if matches!(response, Some(GroupResponse::Salvage(SalvageProgress::Done))) {
-            self.consensus
-                .lock()
-                .update(group, |group| group.recovery.rebuilder = None);
-        }
         matches!(
             response,
             Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. }))

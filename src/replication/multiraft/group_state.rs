@@ -47,9 +47,6 @@ pub(super) struct GroupRecoveryState {
     pub(super) required_log: Option<LogPosition>,
     /// When `required_log` first blocked a vote in the current election.
     pub(super) blocked_since: Option<Tick>,
-    /// The leader that may have made itself the only voter in order to merge this replica.
-    /// `required_log` does not expire while that leader is unreachable.
-    pub(super) rebuilder: Option<MemberId>,
 }
 
 /// Per-group state kept outside openraft.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::{FencedNodes, GroupTable, LocalReplica, PeerRegions};
 use atoll_core::format::group::{GroupRequest, GroupResponse, RecoveryStep};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::consensus::{
     GroupId, LeaderEpoch, Members, REGION_GROUP, RaftIndex, Rebuild, RecoverError, RecoveryPlan,
     RegionSurvey, Term,
@@ -28,6 +29,7 @@ use crate::multiraft::consensus::Consensus;
 use crate::multiraft::rebuilding::Rebuilder;
 use crate::multiraft::recovery::RecoverySurveyor;
 use crate::multiraft::running::RunningGroups;
+use crate::raft::awaited_rebuild;
 
 /// Timeout for one step on one node. Allows for stopping a group and for several fsyncs.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -169,7 +171,7 @@ impl QuorumRecovery {
             .members
             .voters
             .reached_by_majority(|voter| !diverged.contains(&voter.node));
-        if can_commit || !status.is_leader || status.term != term.0 {
+        if can_commit || !status.is_leader || status.term != term.0 || !self.is_automatic() {
             return Ok(());
         }
         // A node with a surplus replica also requests merges, but has no vote.
@@ -189,12 +191,46 @@ impl QuorumRecovery {
             keep_through: RaftIndex::END,
             members: status.members.nodes,
         };
+        self.rebuilder
+            .teardowns
+            .update(group, |teardown| teardown.is_preparing_rebuild = true);
         // The diverged nodes go first. No other leader can be elected without their votes.
         for node in diverged.into_iter().chain([leader.node]) {
             self.send(node, RecoveryStep::Rebuild(group, rebuild.clone()))
                 .await?;
         }
         Ok(())
+    }
+
+    /// Returns whether all nodes support [`Self::unblock_merges`].
+    fn is_automatic(&self) -> bool {
+        self.peers.levels.active() >= FeatureLevel::V3
+    }
+
+    /// Withdraws this node's agreement to the rebuilds that their leaders have abandoned.
+    pub(super) async fn release_abandoned_rebuilds(&self) {
+        for raft in self.running.all() {
+            let group = raft.id();
+            let _guard = self.rebuilder.awaited.lock().await;
+            let Ok(Some(awaited)) = awaited_rebuild(self.database.store.as_ref(), group) else {
+                continue;
+            };
+            if raft.has_applied_incarnation(awaited.term.incarnation()) {
+                continue;
+            }
+            let reports = self.surveyor.survey(&[group].into()).await;
+            let is_abandoned = reports.iter().any(|node| {
+                Some(node.member) == awaited.leader.member()
+                    && node
+                        .replicas
+                        .iter()
+                        .any(|(_, replica)| replica.last_log < Some(awaited.rank()))
+            });
+            if is_abandoned {
+                // The next pass repeats a failed write.
+                let _ = self.rebuilder.store_awaited(group, None).await;
+            }
+        }
     }
 
     /// Changes roles through the leader of the region group, which has a quorum.
@@ -244,7 +280,7 @@ impl QuorumRecovery {
                 }
                 RecoveryStep::AssignRoles(roles) => self.assign_roles_as_leader(roles).await,
                 RecoveryStep::Rebuild(group, rebuild) if rebuild.epoch.leader != self.consensus.local_id => {
-                    self.rebuilder.await_rebuild(group, rebuild.epoch)
+                    self.rebuilder.await_rebuild(group, rebuild.epoch).await
                 }
                 RecoveryStep::Rebuild(group, rebuild) => self.rebuilder.rebuild(group, rebuild).await,
             }

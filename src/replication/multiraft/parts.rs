@@ -225,6 +225,7 @@ impl RaftParts {
             database: self.database.clone(),
         });
         let rebuilder = Arc::new(Rebuilder {
+            awaited: tokio::sync::Mutex::default(),
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             teardowns: Arc::clone(&teardowns),

@@ -3,8 +3,10 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::keys::raft;
+use atoll_core::format::raft::{StoredLogId, encode_log_id};
 use atoll_core::model::consensus::{GroupId, LeaderEpoch, RaftIndex, RaftNodeId, Rebuild, Term};
-use atoll_runtime::env::store::{Durability, StoreError};
+use atoll_runtime::env::store::{Durability, Family, StoreError, WriteSet};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::partition::SnapshotError;
 use atoll_storage::{Database, rebuild_group};
@@ -23,6 +25,8 @@ pub(super) struct Rebuilder {
     pub(super) teardowns: Arc<ReplicaTeardowns>,
     pub(super) partitions: Arc<GroupPartitions>,
     pub(super) database: Database,
+    /// Held while this node stores or withdraws its agreement to a rebuild on another node.
+    pub(super) awaited: tokio::sync::Mutex<()>,
 }
 
 impl Rebuilder {
@@ -54,7 +58,7 @@ impl Rebuilder {
 
     /// Keeps a diverged replica from electing another leader while its leader rebuilds the group in
     /// `epoch` (decision 0133).
-    pub(super) fn await_rebuild(&self, group: GroupId, epoch: LeaderEpoch) -> Result<(), String> {
+    pub(super) async fn await_rebuild(&self, group: GroupId, epoch: LeaderEpoch) -> Result<(), String> {
         let leader = RaftNodeId::from(epoch.leader);
         let diverged = self.teardowns.diverged();
         if !diverged
@@ -65,12 +69,42 @@ impl Rebuilder {
                 "the replica of Raft group {group} no longer needs a merge"
             ));
         }
-        let required = Some((Term(epoch.term), leader, RaftIndex::default()));
-        self.consensus.lock().update(group, |group| {
-            group.recovery.required_log = group.recovery.required_log.max(required);
-            group.recovery.rebuilder = Some(epoch.leader);
-        });
+        let awaited = StoredLogId {
+            term: Term(epoch.term),
+            leader,
+            index: RaftIndex::default(),
+        };
+        let _guard = self.awaited.lock().await;
+        self.store_awaited(group, Some(awaited))
+            .await
+            .map_err(|error| error.to_string())?;
+        // This node may have voted for another leader before the write.
+        let raft = self.running.get(group).ok_or("the Raft group has stopped")?;
+        let report = raft.report().await.ok_or("the Raft group has stopped")?;
+        if diverged
+            .iter()
+            .any(|(id, vote)| *id == group && report.vote > (vote.term, vote.leader))
+        {
+            return Err(format!("Raft group {group} has a later term"));
+        }
         Ok(())
+    }
+
+    pub(super) async fn store_awaited(
+        &self,
+        group: GroupId,
+        awaited: Option<StoredLogId>,
+    ) -> Result<(), StoreError> {
+        let mut set = WriteSet::new();
+        set.mark_essential();
+        for key in group.partitions().map(raft::awaited_rebuild) {
+            match &awaited {
+                Some(id) => set.put(Family::Raft, &key, &encode_log_id(id)),
+                None => set.delete(Family::Raft, &key),
+            }
+        }
+        let written = self.database.submit(set, Durability::Synced).await;
+        written.unwrap_or(Err(StoreError::Closed))
     }
 
     /// Executes the scheduled rebuild of a stopped group, if there is one.

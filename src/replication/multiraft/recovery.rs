@@ -25,7 +25,7 @@ use crate::multiraft::group_partitions::GroupPartitions;
 use crate::multiraft::group_state::{GroupRecoveryState, GroupState};
 use crate::multiraft::running::RunningGroups;
 use crate::multiraft::teardowns::ReplicaTeardowns;
-use crate::raft::Group;
+use crate::raft::{Group, awaited_rebuild};
 
 /// Timeout for requesting one node's Raft state during recovery. An unresponsive node delays every
 /// round of requests by this much.
@@ -217,7 +217,6 @@ impl RecoverySurveyor {
             is_finished: true,
             required_log: rejoin.required_log,
             blocked_since: None,
-            rebuilder: None,
         };
         true
     }
@@ -229,15 +228,7 @@ impl RecoverySurveyor {
         let is_overdue = |since: Tick| now.millis_since(since) >= REQUIRED_LOG_TIMEOUT_MS;
         let mut state = self.consensus.lock();
         let mut blocked = BTreeSet::new();
-        let suspected = state.liveness.suspected(now);
         for group in state.groups_mut() {
-            if group
-                .recovery
-                .rebuilder
-                .is_some_and(|leader| suspected.contains(&leader))
-            {
-                group.recovery.blocked_since = None;
-            }
             if group.recovery.blocked_since.is_some_and(is_overdue) {
                 group.recovery.blocked_since = None;
                 blocked.insert(group.id());
@@ -274,14 +265,18 @@ impl RecoverySurveyor {
     /// Returns the local replica's state for the recovery protocol, or `None` if the group is not
     /// running on this node.
     async fn replica_report(&self, group: GroupId) -> Option<ReplicaReport> {
+        // A report without the rebuild releases the nodes that have agreed to it.
+        if self.teardowns.may_rebuild(group) {
+            return None;
+        }
         let mut report = self.running.get(group)?.report().await?;
         let in_vector = self.partitions.last_incarnation(group, self.consensus.region);
         report.last_incarnation = report
             .last_incarnation
             .max(in_vector.unwrap_or(report.last_incarnation));
-        let recovery = self.consensus.lock().group(group)?.recovery;
-        if recovery.rebuilder.is_some() {
-            report.dropped_log = report.dropped_log.max(recovery.required_log);
+        if let Some(awaited) = awaited_rebuild(self.partitions.store.as_ref(), group).ok()? {
+            report.last_incarnation = report.last_incarnation.max(awaited.term.incarnation());
+            report.dropped_log = report.dropped_log.max(Some(awaited.rank()));
         }
         if self.teardowns.is_diverged(group) {
             report.exclude_from_quorum();

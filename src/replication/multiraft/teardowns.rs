@@ -31,6 +31,8 @@ pub(super) struct ReplicaTeardown {
     approved_by: Option<StoredVote>,
     /// A rebuild after a lost quorum, which must finish before the group starts.
     pub(super) rebuild: Option<Arc<Rebuild>>,
+    /// Whether this leader is collecting the agreement of diverged nodes to a rebuild.
+    pub(super) is_preparing_rebuild: bool,
 }
 
 /// The [`ReplicaTeardown`] of each group. Outlives restarts of the groups.
@@ -79,6 +81,20 @@ impl ReplicaTeardowns {
     /// Returns the pending rebuild of a group.
     pub(super) fn rebuild(&self, group: GroupId) -> Option<Arc<Rebuild>> {
         self.groups.lock().get(&group)?.rebuild.clone()
+    }
+
+    /// Returns whether a rebuild of a group is being prepared or is pending.
+    pub(super) fn may_rebuild(&self, group: GroupId) -> bool {
+        let all = self.groups.lock();
+        all.get(&group)
+            .is_some_and(|teardown| teardown.is_preparing_rebuild || teardown.rebuild.is_some())
+    }
+
+    /// Ends the preparation of all rebuilds, including the copies that a split has made.
+    pub(super) fn end_preparations(&self) {
+        for teardown in self.groups.lock().values_mut() {
+            teardown.is_preparing_rebuild = false;
+        }
     }
 
     /// Waits until the group has no pending rebuild.

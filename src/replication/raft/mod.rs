@@ -44,5 +44,6 @@ pub(crate) use committed::{AppliedRecord, CommittedEntry};
 pub(crate) use group::VOTE_TIMEOUT_MS;
 pub(crate) use group::{Group, GroupFailure, GroupParts};
 pub(crate) use ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VoteOutcome, VotePolicy};
+pub(crate) use recovery::awaited_rebuild;
 pub(crate) use runtime::GroupRuntime;
 pub(crate) use status::RaftStatus;

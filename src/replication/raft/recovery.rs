@@ -4,14 +4,16 @@
 use std::collections::BTreeSet;
 
 use atoll_core::format::group::PartitionPosition;
-use atoll_core::format::raft::{StoredLogId, StoredVote};
+use atoll_core::format::keys::raft;
+use atoll_core::format::raft::{StoredLogId, StoredVote, decode_log_id};
 use atoll_core::inject_bug;
 use atoll_core::model::consensus::{
-    LeaderEpoch, LogPosition, RaftNodeId, ReplicaReport, Term, are_on_different_branches,
+    GroupId, LeaderEpoch, LogPosition, RaftIndex, RaftNodeId, ReplicaReport, Term, are_on_different_branches,
 };
 use atoll_core::model::ids::Incarnation;
+use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{
-    ReadError, SnapshotError, highest_log_id, read_applied, read_checkpoint, read_position,
+    ReadError, SnapshotError, highest_log_id, read_applied, read_checkpoint, read_position, read_value,
 };
 use openraft::raft::VoteRequest;
 use openraft::{CommittedLeaderId, RaftState};
@@ -28,6 +30,16 @@ fn position(id: LogId) -> LogPosition {
 
 fn rank(vote: &OpenraftVote) -> (Term, RaftNodeId) {
     (Term(vote.leader_id.term), vote.leader_id.node_id)
+}
+
+/// Reads the first possible log ID of a rebuild that this node has agreed to (decision 0133).
+pub(crate) fn awaited_rebuild(store: &dyn Store, group: GroupId) -> Result<Option<StoredLogId>, ReadError> {
+    read_value(
+        store,
+        Family::Raft,
+        &raft::awaited_rebuild(group.first),
+        decode_log_id,
+    )
 }
 
 impl Group {
@@ -104,6 +116,17 @@ impl Group {
     pub(super) fn longer_log_than(&self, last: Option<LogId>) -> Option<StoredLogId> {
         if last < self.dropped_last_log {
             return self.dropped_last_log.map(IntoStored::into_stored);
+        }
+        // A node that cannot read the requirement must not vote.
+        let unknown = StoredLogId {
+            term: Term::default(),
+            leader: RaftNodeId::default(),
+            index: RaftIndex::default(),
+        };
+        match awaited_rebuild(self.store.as_ref(), self.id) {
+            Ok(Some(awaited)) if last.map(position) < Some(awaited.rank()) => return Some(awaited),
+            Ok(_) => {}
+            Err(_) => return Some(unknown),
         }
         let required = self.policy.required_log(self.id)?;
         if last.map(position) >= Some(required) {

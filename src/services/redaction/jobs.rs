@@ -93,7 +93,7 @@ impl ErasureService {
         }
         self.check_engine(&scope)?;
         self.namespaces.check_no_object_lock(&scope.namespace)?;
-        let vectors = self.writer.settled_vectors().await?;
+        let vectors = self.writer.verified_vectors().await?;
         let dropped = self.dropped_through(admin.tenant);
         check_limits(&self.records.pending()?.erasures, admin.tenant, dropped)?;
         let id = ErasureId::new(self.clock.now(), self.entropy.next_u64());
@@ -293,7 +293,7 @@ impl ErasureService {
                     .check_no_object_lock(&erasure.job.scope.namespace)
                     .is_ok()
             {
-                let vectors = self.writer.settled_vectors().await?;
+                let vectors = self.writer.verified_vectors().await?;
                 self.start(id, erasure.job.scope, vectors).await?;
             }
         }
@@ -376,7 +376,7 @@ impl ErasureService {
         let is_owed = |region: &RegionId| *region == local || (is_executor && !members.contains(region));
         let owed: Vec<RegionId> = erasure.unconfirmed().filter(is_owed).collect();
         for region in owed {
-            let vectors = self.writer.settled_vectors().await?;
+            let vectors = self.writer.verified_vectors().await?;
             parts.push(ErasurePart::Cutoff(region, erasure.cutoff_from(region, vectors)));
         }
         let recorded = erasure.regions.get(&local);

@@ -187,6 +187,14 @@ impl Recoveries {
         })
     }
 
+    /// Returns whether a read that was sent at `sent` may have been unable to reach a lost write.
+    pub fn were_hidden(&self, sent: Moment) -> bool {
+        self.all
+            .lock()
+            .iter()
+            .any(|recovery| sent < recovery.hidden_until)
+    }
+
     /// Returns whether a recovery may have copied the row of a write without its log entry.
     pub fn may_have_copied(&self, sent: Moment) -> bool {
         let all = self.all.lock();

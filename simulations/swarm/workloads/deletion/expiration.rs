@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use super::{await_reclaimed, random_body, scatter, set_versioning, with_query};
 use crate::swarm::expectations::{Expected, Operation, expect};
 use crate::swarm::faults::clocks::{self, CLOCK_SYNC_TIME};
+use crate::swarm::operator::nodes::lost_writes::Recoveries;
 use crate::swarm::{Activity, Call, Container, Context, Definition, Feature, Key, Target};
 use crate::world::canaries::Canary;
 use crate::world::time;
@@ -129,8 +130,12 @@ impl History {
             return expect(context, &self.operations, Expected::PresentUntil(read, end));
         }
         context.sleep(remaining.saturating_sub(PROBE_LEAD)).await;
+        let sent = context.now();
         let reply = context.send(self.region, &read).await;
-        if reply.status() == Some(404) && self.is_before(context, end).await {
+        if reply.status() == Some(404)
+            && !context.shared::<Recoveries>().were_hidden(sent)
+            && self.is_before(context, end).await
+        {
             expect(
                 context,
                 &self.operations,

@@ -3,7 +3,7 @@
 //! A group's keys are (marker, first partition, last partition, kind, …), so each group is one
 //! contiguous range. The kinds are the vote, the last purged log ID, entries by index, and the
 //! checkpoint. A partition's keys are (partition, kind), so a split does not affect them. The kinds
-//! are the applied state and the dropped-replica marker.
+//! are the applied state, the dropped-replica marker and the awaited rebuild.
 
 use crate::format::codec::DecodeError;
 use crate::format::keys::KeyReader;
@@ -23,6 +23,7 @@ const ENTRY_TAG: u8 = 0x04;
 /// Key tag for the marker left by a dropped replica.
 const DROPPED_TAG: u8 = 0x05;
 const CHECKPOINT_TAG: u8 = 0x06;
+const AWAITED_REBUILD_TAG: u8 = 0x07;
 
 /// Returns the key of a group's vote.
 #[must_use]
@@ -55,6 +56,13 @@ pub fn applied(partition: PartitionId) -> [u8; 3] {
 #[must_use]
 pub fn dropped(partition: PartitionId) -> [u8; 3] {
     partition_key(partition, DROPPED_TAG)
+}
+
+/// Returns the key of the log ID that a candidate needs for this node's vote, because its leader may
+/// have made itself the only voter (decision 0133). Requires feature level 3.
+#[must_use]
+pub fn awaited_rebuild(partition: PartitionId) -> [u8; 3] {
+    partition_key(partition, AWAITED_REBUILD_TAG)
 }
 
 /// Returns the range of all keys of a group.

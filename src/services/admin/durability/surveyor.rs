@@ -87,6 +87,11 @@ impl DurabilitySurveyor {
                             let shipped = Box::pin(self.departure_survey.check_shipped()).await;
                             reasons = shipped.err().iter().map(ToString::to_string).collect();
                         }
+                        reasons.extend(
+                            check
+                                .as_ref()
+                                .and_then(|check| self.awaited_target(check, &result)),
+                        );
                         if let Some(check) = check.as_ref().filter(|_| reasons.is_empty()) {
                             reasons = Box::pin(self.later_losses(check, &result, started_at)).await;
                             if !reasons.is_empty() && restarts < CHECK_RESTARTS_MAX {
@@ -120,6 +125,21 @@ impl DurabilitySurveyor {
             }
         }
         reasons
+    }
+
+    /// Returns the reason against destroying an unreachable node that the check for lost writes needs.
+    fn awaited_target(&self, check: &Check, result: &SurveyResult) -> Option<String> {
+        let replica = &self.inventory.local_replica;
+        self.identity
+            .partitions
+            .ids()
+            .find_map(|id| replica.unverified_incarnation(id))?;
+        let mut unreachable = result.staying.difference(&result.nodes);
+        let node = unreachable.find(|node| check.intent_for(**node) == Some(Intent::Destroy))?;
+        Some(format!(
+            "{node} may have writes that the other nodes lost in a restart: start it, or run \
+             `atoll region resume-homes --force` if no disk was restored"
+        ))
     }
 
     /// Returns whether a check targets the region's only node, and there are enough other regions to

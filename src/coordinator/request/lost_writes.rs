@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegion, PeerRegions};
+use atoll_cluster::state::peer_region::PeerRegion;
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::causality::{Dot, VersionVector};

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::evidence::Moment;
 use crate::swarm::Context;
+use crate::swarm::ledger::Write;
 use crate::world::World;
 use crate::world::disk::SimDisk;
 use crate::world::site::Site;
@@ -104,6 +105,30 @@ impl Recovery {
             .any(|sites| !Progress::read(world, &sites).covers(&self.lost))
     }
 
+    /// While every copy of a write is unreachable, a rollback is indistinguishable from a restart.
+    /// The region must stay available, and its deletes cannot observe that write.
+    fn excuse_blind_deletes(&self, context: &Context) {
+        let is_blind = |write: &Write| {
+            write.region == self.region
+                && !write.is_acknowledged_by(self.since)
+                && write.sent < self.hidden_until
+        };
+        let ledger = context.ledger();
+        // Such a delete also uncovers the lost write by removing the values that had overwritten it.
+        let mut deleted = BTreeMap::new();
+        for key in ledger.keys() {
+            let history = ledger.history(&key);
+            let deletes = history
+                .iter()
+                .filter(|write| write.value.is_none() && is_blind(write));
+            deleted.insert(key, deletes.filter_map(|write| write.finished).max());
+        }
+        ledger.excuse(|key, write| {
+            is_blind(write)
+                && (write.value.is_none() || Some(write.sent) <= deleted.get(key).copied().flatten())
+        });
+    }
+
     fn sample(&mut self, world: &World) {
         if self.is_hidden(world) {
             self.hidden_until = world.now() + SAMPLE_INTERVAL;
@@ -166,14 +191,7 @@ impl Recoveries {
             if recovery.finished.is_none() {
                 recovery.sample(world);
             }
-            // While every copy of a write is unreachable, a rollback is indistinguishable from a
-            // restart. The region must stay available, and its deletes cannot observe that write.
-            context.ledger().excuse(|_, write| {
-                write.region == recovery.region
-                    && write.value.is_none()
-                    && !write.is_acknowledged_by(recovery.since)
-                    && write.sent < recovery.hidden_until
-            });
+            recovery.excuse_blind_deletes(context);
         }
     }
 

@@ -73,6 +73,8 @@ const PACKING_TIME: Duration = Duration::from_secs(4);
 const LATE_START_PERCENT: u64 = 50;
 /// Percentage of restores in which a client uses the intact nodes as soon as they start.
 const EAGER_CLIENT_PERCENT: u64 = 50;
+/// Percentage of restores during whose recovery the snapshots for another restore are taken.
+const OVERLAP_PERCENT: u64 = 40;
 /// Time in which the nodes of a region detect a node that has started.
 const DETECTION_TIME: Duration = Duration::from_millis(700);
 
@@ -268,6 +270,14 @@ async fn restore_majority(context: &Context, region: RegionId) -> Result<(), Str
     let Some(_claim) = Claim::region(context, region).await else {
         return Ok(());
     };
+    Box::pin(roll_back_majority(context, region)).await?;
+    if context.rng().percent(OVERLAP_PERCENT) {
+        Box::pin(roll_back_majority(context, region)).await?;
+    }
+    Ok(())
+}
+
+async fn roll_back_majority(context: &Context, region: RegionId) -> Result<(), String> {
     let mut restored = members(context, region).await;
     let mut late = restored.split_off(restored.len().min(restored.len() / 2 + 1));
     if !context.rng().percent(LATE_START_PERCENT) {

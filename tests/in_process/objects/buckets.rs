@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use atoll_cluster::metadata::PolicyBudget;
+use atoll_cluster::tables::setting_record;
+use atoll_coordinator::namespaces::store_settings;
 use atoll_coordinator::request::Executor;
+use atoll_core::format::namespace::{Setting, StoredHome, StoredSetting, StoredTakeover};
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::namespaces::NamespaceChange;
@@ -271,4 +274,25 @@ async fn interrupted_deletion_is_undone_only_if_an_old_node_stored_an_object() {
         let request = Request::new(photos(), Action::Write(Transaction::single(put)));
         executor.execute_direct(&request).await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_during_a_takeover_is_retryable() {
+    let node = TestCluster::single_node().start_isolated().await;
+    send(&node, "PUT /my.photos", &[], "").await.expect(200);
+    let home = StoredSetting::Home(StoredHome {
+        home_region: Some(node.handles().identity.region),
+        mode: None,
+        takeover: Some(StoredTakeover {
+            from: "eu".parse().unwrap(),
+            needs: None,
+        }),
+    });
+    let writes = vec![setting_record(&photos(), Setting::Home).put(&home)];
+    let admission = node.coordinator().admitter.admit(0, None).unwrap();
+    store_settings(writes, None, node.executor().subrequests(&admission))
+        .await
+        .unwrap();
+    let deleted = send(&node, "DELETE /my.photos", &[], "").await;
+    assert_s3_error(&deleted, 503, "ServiceUnavailable");
 }

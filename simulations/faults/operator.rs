@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use atoll_core::format::namespace::HOME_WRITES;
-use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
+use atoll_core::model::limits::PARTITION_FAILURES_MAX;
 
 use crate::evidence::Moment;
 use crate::faults::chaos::CRASH_STEPS_MAX;
@@ -35,8 +36,10 @@ pub struct Operator {
     rate: u64,
     crash_percent: u64,
     has_stale_homes: bool,
-    /// The nodes on which a handover has been delayed. Repeated panics would suspend a partition.
+    /// The nodes on which a handover has been delayed. More panics would suspend a partition.
     delayed: Vec<Site>,
+    /// The partitions that fail next, one per interval.
+    panics: Vec<(Site, PartitionId)>,
     homed: Namespace,
     mode: Option<&'static str>,
     next: Moment,
@@ -54,6 +57,7 @@ impl Operator {
             crash_percent: params.workload.home_crash_percent,
             has_stale_homes: params.workload.has_stale_homes,
             delayed: Vec::new(),
+            panics: Vec::new(),
             homed: HOME_NAMESPACE.parse().expect("a valid name"),
             mode: params.workload.home_writes.then_some(HOME_WRITES),
             next: Moment::default(),
@@ -77,8 +81,11 @@ impl Operator {
             return;
         }
         self.next = now + INTERVAL;
-        if self.rng.below(INTERVALS) < self.rate {
+        if self.panics.is_empty() && self.rng.below(INTERVALS) < self.rate {
             self.move_home(world);
+        }
+        if let Some((site, partition)) = self.panics.pop() {
+            world.inject_partition_panic(site, u64::from(partition.0));
         }
     }
 
@@ -111,9 +118,15 @@ impl Operator {
                 continue;
             };
             let partition = handles.homes.setting_partition(&self.homed);
-            if !handles.groups.leads(partition) && !self.delayed.contains(&site) {
+            let led = handles
+                .partitions
+                .ids()
+                .filter(|id| handles.groups.leads(*id))
+                .count();
+            if led > 1 && !handles.groups.leads(partition) && !self.delayed.contains(&site) {
                 self.delayed.push(site);
-                return world.inject_partition_panic(site, u64::from(partition.0));
+                self.panics = vec![(site, partition); PARTITION_FAILURES_MAX];
+                return;
             }
         }
     }

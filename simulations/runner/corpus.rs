@@ -365,6 +365,9 @@ fn move_stale_homes(params: &mut RunParams) {
     params.loss_permille = 0;
     params.faults = Faults::default();
     params.workload.handovers = 8;
+    params.batch_delay_ms = 50;
+    params.workload.clients = 24;
+    params.workload.keys = 6;
     params.workload.reads_percent = 30;
     params.workload.has_stale_homes = true;
 }

@@ -54,7 +54,7 @@ const ISOLATED_PERCENT: u64 = 60;
 /// Percentage of these regions that keep running. The others deliver only their delayed frames.
 const RUNNING_PERCENT: u64 = 40;
 /// Maximum time from the first attempt to evict a partitioned region until the partition ends.
-const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(1500);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(700);
 /// Time until the other regions report a partitioned region as unreachable.
 const DETECTION_TIME: Duration = Duration::from_millis(1200);
 /// Percentage of decommissions that are first canceled, and the maximum delay of the cancellation.
@@ -399,7 +399,10 @@ impl Activity for Eviction {
         }
         let reconnect = async {
             if is_isolated {
-                context.sleep(context.rng().up_to(RECONNECT_DELAY_MAX)).await;
+                // The final survey starts when the region is suspended.
+                let deadline = context.now() + context.rng().up_to(RECONNECT_DELAY_MAX);
+                let is_suspended = move |world: &mut World| resolution(world, region).is_err();
+                while context.now() < deadline && !context.world(is_suspended).await {}
                 set_isolated(context, region, false).await;
             }
         };

@@ -96,6 +96,9 @@ impl Disaster {
             run_for(world, isolation.unwrap_or(drawn));
         }
         disaster.stop_lost_nodes(world);
+        if isolation.is_some() || disaster.rng.percent(50) {
+            disaster.reset_connections(world);
+        }
         disaster.set_partitioned(world, false);
         for site in &disaster.survivors {
             if disaster.rng.percent(30) {
@@ -112,6 +115,15 @@ impl Disaster {
             for lost in &self.lost {
                 world.fabric().set_blocked(*survivor, *lost, is_partitioned);
                 world.fabric().set_blocked(*lost, *survivor, is_partitioned);
+            }
+        }
+    }
+
+    /// Discards the delayed messages of the lost nodes, which would truncate the survivors' logs.
+    fn reset_connections(&self, world: &World) {
+        for survivor in &self.survivors {
+            for lost in &self.lost {
+                world.fabric().reset(*survivor, *lost);
             }
         }
     }

@@ -86,7 +86,7 @@ fn procedures(bug: Mutation) -> Option<Selection> {
         // Placements.
         Mutation::DeleteUsedPlacement | Mutation::PinPlainKey => only(2, 1, &[Feature::Placements]),
         Mutation::CheckBindingsOnce => only(2, 1, &[Feature::RecreatePlacements]),
-        Mutation::PauseOnlyGlobalEngine => only(2, 1, &[Feature::DrainRegions, Feature::Placements]),
+        Mutation::PauseOnlyGlobalEngine => only(3, 1, &[Feature::DrainRegions, Feature::Placements]),
         Mutation::KeepRegionDrained => only(2, 1, &[Feature::DrainRegions]),
         Mutation::RejectAppliedListChange => {
             only(3, 1, &[Feature::ChangePlacements, Feature::RecreatePlacements])

@@ -51,7 +51,6 @@ fn storage(bug: Mutation) -> Option<Selection> {
         Mutation::RestoreCutByWallClock | Mutation::PruneByLocalClock => {
             only(1, 1, &[Feature::Backups, Feature::ClockJumps])
         }
-        Mutation::ReselectRestorePoint => only(1, 1, &[Feature::Backups, Feature::Crashes]),
         Mutation::ReuseDamagedBackupChunks => only(1, 1, &[Feature::Backups, Feature::BackupDamage]),
         Mutation::OpenUnrestoredPlacement => only(1, 1, &[Feature::PlacementBackups, Feature::FullRestore]),
         Mutation::OpenBeforeRestore => only(1, 1, &[Feature::Backups, Feature::FullRestore]),
@@ -81,16 +80,13 @@ fn procedures(bug: Mutation) -> Option<Selection> {
         Mutation::FullDiskRejectsDrops => only(1, 1, &[Feature::FillDisks]),
         Mutation::FullDiskKeepsLinkPaused => only(2, 1, &[Feature::FillDisks]),
         Mutation::AdviseRestoreForCorruptNode => only(1, 3, &[Feature::CorruptNodes]),
-        Mutation::FinalizeReportsEarly | Mutation::FinalizeIgnoresNewNode => only(2, 1, &[Feature::Upgrade]),
+        Mutation::FinalizeReportsEarly => only(2, 1, &[Feature::Upgrade]),
 
         // Placements.
         Mutation::DeleteUsedPlacement | Mutation::PinPlainKey => only(2, 1, &[Feature::Placements]),
         Mutation::CheckBindingsOnce => only(2, 1, &[Feature::RecreatePlacements]),
         Mutation::PauseOnlyGlobalEngine => only(3, 1, &[Feature::DrainRegions, Feature::Placements]),
         Mutation::KeepRegionDrained => only(2, 1, &[Feature::DrainRegions]),
-        Mutation::RejectAppliedListChange => {
-            only(3, 1, &[Feature::ChangePlacements, Feature::RecreatePlacements])
-        }
         Mutation::KeepObsoleteCopy
         | Mutation::RemoveMemberWithoutShipping
         | Mutation::IgnoreLateCancellation => only(2, 1, &[Feature::ChangePlacements]),

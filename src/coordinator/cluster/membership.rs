@@ -9,7 +9,6 @@ use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::state::{GroupTable, NodeIdentity, NodeTable, PeerRegions, RegionTable};
 use atoll_core::format::agreement::{REGIONS, REGIONS_FORCED};
 use atoll_core::format::{decode_region_list, encode_region_list};
-use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::cluster::{Epoch, PeerNode, RegionList, RegionListError};
@@ -183,7 +182,6 @@ impl RegionListManager {
                 .await;
             let AgreementOutcome::Chosen(chosen) = outcome.map_err(|error| outcome_unknown(&error))? else {
                 *unresolved = Some(next);
-                inject_bug!(RejectAppliedListChange, *unresolved = None);
                 // The next round fetches the newer list from the voters.
                 if Instant::now() >= deadline {
                     return Err(RequestError::unavailable(

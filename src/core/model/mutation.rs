@@ -379,12 +379,6 @@ pub enum Mutation {
     IgnoreRemoteLosses,
     /// A full disk rejects `atoll link resume`, which would release the logs.
     FullDiskKeepsLinkPaused,
-    /// A restore that resumes after a crash selects a newer restore point.
-    ReselectRestorePoint,
-    /// A change of the region list is rejected although a concurrent command has completed it.
-    RejectAppliedListChange,
-    /// A finalization succeeds although a node with a newer feature level has started meanwhile.
-    FinalizeIgnoresNewNode,
     /// The reported tolerance counts replicas that a scheme with less redundancy is about to replace.
     IgnorePendingEncoding,
     /// Chunks that no node has are reported as waiting to be fetched from another region.

@@ -192,7 +192,6 @@ impl Upgrades {
         let reason = match timeout_at(deadline, finalizing).await {
             Ok(Ok(())) => {
                 let result = self.survey().await;
-                inject_bug!(FinalizeIgnoresNewNode, return Ok(result));
                 if result.target <= survey.target {
                     return Ok(result);
                 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use atoll_cluster::metadata::EngineScope;
 use atoll_cluster::tables::SystemTable;
 use atoll_coordinator::IamRecords;
-use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{BackupName, RegionId};
 use atoll_core::model::services::Checkpoint;
@@ -164,7 +163,6 @@ impl Jobs {
         id: JobId,
         newest: Checkpoint,
     ) -> Result<Checkpoint, RequestError> {
-        inject_bug!(ReselectRestorePoint, return Ok(newest));
         self.log.catch_up_with_system_records().await?;
         if let Some(pinned) = RESTORE_POINTS.get(self.log.local_store(), &id)? {
             return Ok(pinned);

@@ -179,3 +179,18 @@ pub(crate) fn barrier(namespace: &Namespace, key: Option<&Key>, timeout: Duratio
         ..Request::new(namespace.clone(), Action::Read(query))
     }
 }
+
+/// Returns a [`barrier`] that fails while the region may be missing writes from before a restart.
+///
+/// The barrier is identified by `may_serve_remotely`, which has no other effect without a session
+/// token. Version 1.0.0 therefore executes a plain barrier.
+pub(crate) fn verified_barrier(namespace: &Namespace, timeout: Duration) -> Request {
+    Request {
+        may_serve_remotely: true,
+        ..barrier(namespace, None, timeout)
+    }
+}
+
+pub(crate) fn is_verified_barrier(request: &Request) -> bool {
+    request.may_serve_remotely && matches!(request.action, Action::Read(Query::Barrier { .. }))
+}

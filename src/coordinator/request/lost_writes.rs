@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cluster::rollback_survey::query_report;
-use crate::request::execution::Execution;
+use crate::request::execution::{Execution, is_verified_barrier};
 
 /// Interval between the checks of a delayed request. Each check can query the other nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -56,12 +56,29 @@ impl LostWrites {
 
     /// Calls [`Self::wait_until_recovered`] for the partitions of a request.
     pub(crate) async fn wait(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
+        if is_verified_barrier(execution.request) {
+            return self.require_verification(execution).await;
+        }
         let cause = "this region did not recover the writes from before its restart";
         for partition in execution.scope.partitions(self.identity.partitions) {
             let recovered = timeout_at(execution.deadline, self.wait_until_recovered(partition)).await;
             recovered.map_err(|_| execution.timeout_error(cause))?;
         }
         Ok(())
+    }
+
+    /// Fails unless the partitions of a request are verified in time to send a response.
+    async fn require_verification(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
+        let deadline = Instant::now() + execution.remaining() / 2;
+        let changes = || self.local_replica.subscribe_to_verification();
+        if wait_until_before(deadline, changes, || !self.is_unverified(execution.scope)).await {
+            return Ok(());
+        }
+        let region = self.identity.region;
+        Err(RequestError::unavailable(format!(
+            "region {region} has restarted, and an unreachable node or region may have writes that it has \
+             lost: try again after starting or removing the unreachable nodes and regions"
+        )))
     }
 
     /// Waits briefly until every partition has a leader and all writes from before a restart.

@@ -19,7 +19,7 @@ use atoll_runtime::admission::Queue;
 use atoll_runtime::env::Connection;
 use tokio::time::Instant;
 
-use crate::request::execution::{Subrequests, barrier};
+use crate::request::execution::{Subrequests, barrier, verified_barrier};
 use crate::request::response::{Response, no_response_error, peer_request};
 
 /// A destination region, with context for error messages.
@@ -234,7 +234,8 @@ impl ClusterRegions {
     /// call, so that a following `local_quorum` read sees those writes.
     ///
     /// # Errors
-    /// Fails if a region is unreachable or does not respond within `timeout`.
+    /// Fails if a region is unreachable, does not respond within `timeout`, or has not ruled out a
+    /// rollback since its restart.
     pub async fn catch_up_with_all_regions(
         &self,
         namespace: &Namespace,
@@ -252,7 +253,7 @@ impl ClusterRegions {
         timeout: Duration,
         subrequests: Subrequests<'_>,
     ) -> Result<(), RequestError> {
-        let request = barrier(namespace, None, timeout);
+        let request = verified_barrier(namespace, timeout);
         let catching_up = async {
             let request = &request;
             let permit = subrequests.admission.acquire(Queue::ForwardedRequests).await;
@@ -266,13 +267,13 @@ impl ClusterRegions {
             });
             let mut wait = Request {
                 session: querying.try_all().await?.into_iter().collect(),
-                ..request.clone()
+                ..barrier(namespace, None, timeout)
             };
             drop(permit);
+            let acknowledged = subrequests.pass_barrier(request.clone()).await?;
             if target == self.identity.region {
                 return subrequests.pass_barrier(wait).await.map(drop);
             }
-            let acknowledged = subrequests.pass_barrier(request.clone()).await?;
             wait.session.merge(&acknowledged);
             let route = RegionRoute::new(target, "which needs the writes of all regions");
             self.execute_in(&route, &wait, timeout).await?.result.map(drop)

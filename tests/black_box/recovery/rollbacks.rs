@@ -456,6 +456,12 @@ async fn operator_resumes_a_home_region_without_an_unreachable_node() {
         check(status.contains("node us-east-3 may have newer writes"), status)
     })
     .await;
+    // The stopped node may have data in a namespace that appears to be empty.
+    let policy = r#"{"conflict_policy": "siblings"}"#;
+    survivors[0]
+        .call("PUT", "/v1/data/carts", policy)
+        .await
+        .expect(503);
     run(&["region", "resume-homes", "--force"]).expect(0);
     assert_eq!(lock(&survivors[1], "30000").await, 412);
     // A reload starts another incarnation, but cannot roll a disk back.

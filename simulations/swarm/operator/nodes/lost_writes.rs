@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_storage::partition::{read_applied, read_position};
@@ -150,6 +151,15 @@ fn reachable_from(world: &World, observer: Site) -> Option<Vec<Site>> {
     if !sites.contains(&observer) {
         return None;
     }
+    // Atoll 1.0 neither reports its version vectors within a region nor waits for lost writes.
+    let is_current = |site: Site| {
+        world
+            .handles(site)
+            .is_some_and(|node| node.peers.levels.supported >= FeatureLevel::V3)
+    };
+    sites.retain(|site| {
+        *site == observer || site.region != observer.region || (is_current(observer) && is_current(*site))
+    });
     let engines = world.engines(observer);
     world.enter(observer, || {
         for engine in engines {

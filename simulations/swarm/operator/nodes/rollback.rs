@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::RegionId;
 use atoll_runtime::env::store::{Durability, Store as _, WriteSet};
 use atoll_storage::PackCatalog;
@@ -75,6 +76,8 @@ const LATE_START_PERCENT: u64 = 50;
 const EAGER_CLIENT_PERCENT: u64 = 50;
 /// Percentage of restores during whose recovery the snapshots for another restore are taken.
 const OVERLAP_PERCENT: u64 = 40;
+/// Interval at which the operator checks for blocked merges during an upgrade.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time in which the nodes of a region detect a node that has started.
 const DETECTION_TIME: Duration = Duration::from_millis(700);
 
@@ -84,9 +87,16 @@ struct Rollbacks(Steps);
 #[async_trait]
 impl Activity for Rollbacks {
     async fn run(&self, context: &Context) -> Result<(), String> {
-        Repeated(self.0).run(context).await?;
-        let attempt = || async move { context.shared::<Recoveries>().check_finished(&context.regions()) };
-        context.eventually(attempt).await?;
+        let procedures = async {
+            Repeated(self.0).run(context).await?;
+            let attempt = || async move { context.shared::<Recoveries>().check_finished(&context.regions()) };
+            context.eventually(attempt).await
+        };
+        tokio::select! {
+            biased;
+            result = Box::pin(procedures) => result?,
+            () = Box::pin(unblock_merges_before_finalization(context)) => {}
+        }
         let regions = std::mem::take(&mut *context.shared::<RolledBack>().0.lock());
         for region in regions {
             in_region(context, region, Box::pin(claim_targets(context, region))).await?;
@@ -105,6 +115,34 @@ impl Activity for Rollbacks {
                 .await;
         }
         Ok(())
+    }
+}
+
+/// Runs `node recover` for blocked merges below feature level 3, as the status advises. Never returns.
+async fn unblock_merges_before_finalization(context: &Context) {
+    loop {
+        context.sleep(MERGE_TIMEOUT).await;
+        for region in context.regions() {
+            let is_blocked = move |world: &mut World| {
+                let mut engines = world
+                    .members_of(region)
+                    .into_iter()
+                    .flat_map(|site| world.engines(site));
+                engines.any(|engine| {
+                    engine.peers.levels.active() < FeatureLevel::V3
+                        && engine
+                            .conditions
+                            .all()
+                            .iter()
+                            .any(|found| found.summary.contains("quorum to merge"))
+                })
+            };
+            let plan = Call::post("/v1/cluster/nodes/recover");
+            if context.world(is_blocked).await && context.send(region, &plan).await.status() == Some(200) {
+                // A merge that stays blocked fails the run.
+                let _ = commands::recover(context, region, &[]).await;
+            }
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use atoll_coordinator::IamRecords;
 use atoll_coordinator::request::Writer;
 use atoll_core::inject_bug;
 use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::limits;
 use atoll_core::model::objects::{ChunkId, ChunkOwner, Remainder};
 use atoll_core::model::time::WallTime;
@@ -39,8 +40,10 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 const SPACE_THROTTLE: Throttle = Throttle::new(4);
 /// Minimum pause before each garbage collection sweep over the chunks of a namespace or tenant.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Age of a backup's last round at which sweeps slow down, because they are unlikely to free space.
-const BACKUP_STALL: Duration = Duration::from_secs(60);
+/// Time without a round of archiving after which sweeps slow down and report the backup.
+const BACKUP_STALL: Duration = Duration::from_secs(10);
+/// Key of the health condition for a stalled backup.
+const STALL_CONDITION: &str = "chunk-budget";
 /// Minimum pause between sweeps that wait for a stalled backup.
 const STALLED_PAUSE: Duration = Duration::from_secs(5);
 /// Segment files are compacted once their dead space has grown by this many bytes.
@@ -65,6 +68,19 @@ pub(crate) fn erasure_delay(region: &PackRegion) -> Duration {
         region.consumers.backup_delay(now)
     } else {
         Duration::ZERO
+    }
+}
+
+/// Returns a notice instead of a warning, because one tenant must not degrade a node.
+fn backup_stalled() -> Condition {
+    Condition {
+        subject: Subject::Backups,
+        severity: Severity::Notice,
+        summary: "uploads under a quota can be rejected until a backup archives their overwritten data"
+            .to_owned(),
+        remedy: "Repair or reconnect the backup that `atoll consumer list` shows as behind, or \
+                 raise the quota."
+            .to_owned(),
     }
 }
 
@@ -156,6 +172,8 @@ impl Sweeper {
                 .is_some_and(|budget| stored > budget.collect_above)
         };
         let mut pause = PAUSE;
+        let mut last_round = None;
+        let mut advanced_at = Instant::now();
         loop {
             sleep(pause).await;
             let started = Instant::now();
@@ -176,16 +194,21 @@ impl Sweeper {
                 // garbage collection reports a failing store instead.
                 Err(error) => activity.record_error(&external(error)),
             }
-            if !is_over() {
-                return owner;
-            }
+            let is_done = !is_over();
+            let awaited = if is_done { None } else { self.unarchived_since() };
             pause = PAUSE.max(Throttle::HALF.delay_after(pause, started));
-            let stalled_before = self.clock.latest_time().minus(BACKUP_STALL);
-            if self
-                .unarchived_since()
-                .is_some_and(|round| round < stalled_before)
-            {
+            if awaited != last_round {
+                last_round = awaited;
+                advanced_at = Instant::now();
+                self.region.conditions.set(STALL_CONDITION, None);
+            } else if awaited.is_some() && advanced_at.elapsed() >= BACKUP_STALL {
                 pause = pause.max(STALLED_PAUSE);
+                self.region
+                    .conditions
+                    .set(STALL_CONDITION, Some(backup_stalled()));
+            }
+            if is_done {
+                return owner;
             }
         }
     }

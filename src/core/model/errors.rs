@@ -161,7 +161,7 @@ impl RequestError {
     pub fn no_room_for_upload() -> Self {
         Self::Overloaded(
             "the space that the quota allows is taken by other uploads in flight or by deleted data that is being \
-             reclaimed or backed up; retry in a few seconds, and have an admin check `atoll backup list` \
+             reclaimed or backed up; retry in a few seconds, and have an admin check `atoll status` \
              if this persists"
                 .to_owned(),
         )

@@ -174,13 +174,17 @@ impl Compactor {
     fn remaining(&self, inspection: &Inspection, since: WallTime, scan: &Scan) -> Duration {
         let region = &self.region;
         let now = region.clock.passed_time();
-        let grace = if self.has_quota(inspection) {
+        let has_quota = self.has_quota(inspection);
+        let mut grace = if has_quota {
             region.options.pack_after.min(region.objects.garbage_grace)
         } else {
             region.objects.garbage_grace
         };
         let unarchived = region.consumers.backup_delay(region.clock.latest_time());
-        let grace = region.consumers.extend_for_backups(grace.max(unarchived), now);
+        // The nodes that hold other partitions report their unarchived garbage with an age of zero.
+        if !has_quota || !unarchived.is_zero() || inspection.garbage_age() == Some(Duration::ZERO) {
+            grace = region.consumers.extend_for_backups(grace.max(unarchived), now);
+        }
         let by_retirement = Duration::from_millis(since.plus(grace).millis_since(now));
         match inspection
             .garbage_age()

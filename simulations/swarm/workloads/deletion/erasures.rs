@@ -309,6 +309,13 @@ async fn store_idle_consumer(context: &Context) -> Result<(), String> {
     context.send_until_ok(region, &store).await.map(drop)
 }
 
+/// Returns whether every unfinished node in `statuses` waits for its quarantine. The period starts
+/// when a node finds the data, which a node cannot do during skipped time.
+fn awaits_only_quarantine(statuses: &str) -> bool {
+    let waiting = statuses.matches("object data in quarantine").count();
+    waiting > 0 && waiting == statuses.matches("\"node ").count()
+}
+
 struct Erasures([Erasure; 2]);
 
 impl Erasures {
@@ -356,7 +363,7 @@ impl Activity for Erasures {
         let check = || async move {
             match self.check_finished(context).await {
                 // Unknown data may be the only copy of another object, so it outlasts this phase.
-                Err(error) if error.contains("object data in quarantine") => Ok(()),
+                Err(error) if awaits_only_quarantine(&error) => Ok(()),
                 result => result,
             }
         };

@@ -64,11 +64,20 @@ fn boot_ids(world: &mut World) -> Vec<Option<u64>> {
         .collect()
 }
 
+/// Returns whether any node has started or reloaded since the first jump could occur.
+pub async fn has_restarted(context: &Context) -> bool {
+    let boots = context.world(boot_ids).await;
+    context
+        .shared::<InitialBoots>()
+        .0
+        .get()
+        .is_some_and(|initial| *initial != boots)
+}
+
 /// Returns whether every engine has known the clocks of `regions` regions since the first jump.
 pub async fn have_been_compared(context: &Context, regions: usize) -> bool {
     let plan = context.plan();
-    let boots = context.world(boot_ids).await;
-    context.shared::<InitialBoots>().0.get() == Some(&boots)
+    !has_restarted(context).await
         && context.regions().len() >= regions
         && !plan.has(Feature::Placements)
         && !plan.has(Feature::Hubs)

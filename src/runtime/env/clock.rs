@@ -167,10 +167,14 @@ impl ClusterClock {
         )
     }
 
-    /// Returns the steady time of the last synchronization.
+    /// Returns the current steady time, including a suspension since the last synchronization.
     #[must_use]
     pub fn checkpoint(&self) -> SteadyTimeCheckpoint {
-        self.steady.lock().checkpoint
+        let steady = self.steady.lock();
+        SteadyTimeCheckpoint {
+            time: self.steady_time(),
+            waited: steady.checkpoint.waited,
+        }
     }
 
     /// Continues from the checkpoint of an earlier process. Must precede any use of the clock.
@@ -374,9 +378,18 @@ mod tests {
         assert_eq!(now_ms(&restarted), REAL_MS);
         local.set_ms(REAL_MS, 0);
         assert_eq!(clock.synchronize([], []), 0, "correcting the clock is enough");
-        local.set_ms(WRONG_MS + WEEK_MS, WEEK_MS);
-        restarted.synchronize([], [WRONG_MS]);
+        for elapsed_ms in (0..=WEEK_MS).step_by(3_600_000) {
+            local.set_ms(WRONG_MS + elapsed_ms, elapsed_ms);
+            restarted.synchronize([], [WRONG_MS]);
+        }
         assert_eq!(now_ms(&restarted), WRONG_MS + WEEK_MS);
+    }
+
+    #[test]
+    fn checkpoint_includes_a_suspension() {
+        let (local, clock) = cluster_clock();
+        local.set_ms(9_000_000, 8_000_000);
+        assert_eq!(clock.checkpoint().time, WallTime::from_millis(9_000_000));
     }
 
     #[test]

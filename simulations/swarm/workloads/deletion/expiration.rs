@@ -61,12 +61,16 @@ fn end_of(start: &Operation, period: Duration) -> WallTime {
 
 /// Returns the time by which jumps can shorten a period. A node without peers follows small jumps
 /// at both ends of the period (decision 0134).
-fn jump_error(context: &Context) -> Duration {
-    if context.plan().has(Feature::ClockJumps) {
-        2 * STEP_MAX
-    } else {
-        Duration::ZERO
+async fn jump_error(context: &Context) -> Duration {
+    if !context.plan().has(Feature::ClockJumps) {
+        return Duration::ZERO;
     }
+    let mut error = 2 * STEP_MAX;
+    if clocks::has_restarted(context).await {
+        // Skipped time may have been downtime, which a node with a slow clock cannot measure.
+        error += time::skipped();
+    }
+    error
 }
 
 /// Returns whether the periods that start during the faults end within the run. A period that
@@ -118,7 +122,7 @@ impl History {
         let now = time::true_time();
         // A deletion needs two clocks, but reads compare a TTL with the later of two clocks.
         let regions = if self.key.container == RECORDS { 3 } else { 2 };
-        now.plus(jump_error(context)) < end
+        now.plus(jump_error(context).await) < end
             || (now < end && clocks::have_been_compared(context, regions).await)
     }
 
@@ -126,7 +130,7 @@ impl History {
     async fn expect_until(&self, context: &Context, read: Call, end: WallTime) {
         let remaining = Duration::from_millis(end.millis_since(time::true_time()));
         if remaining > 3 * SHORT {
-            let end = end.minus(jump_error(context));
+            let end = end.minus(jump_error(context).await);
             return expect(context, &self.operations, Expected::PresentUntil(read, end));
         }
         context.sleep(remaining.saturating_sub(PROBE_LEAD)).await;

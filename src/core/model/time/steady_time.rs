@@ -21,6 +21,9 @@ pub const STEP_MAX: Duration = Duration::from_secs(180);
 const DRIFT_DIVISOR: u32 = 2000;
 /// Longest waiting period, in days. The period equals the jump, but lasts at least one day.
 const WAIT_DAYS_MAX: u32 = 7;
+/// The last part of a waiting period, which an earlier suspension cannot use up. Gives NTP time to
+/// correct the clock of a machine that has resumed.
+const FINAL_WAIT: Duration = Duration::from_secs(3600);
 /// The start of 2026. An earlier steady time comes from a clock that had not been set.
 const PLAUSIBLE_FROM: WallTime = WallTime::from_millis(1_767_225_600_000);
 
@@ -104,13 +107,18 @@ impl SteadyTime {
         inject_bug!(AccumulateClockSteps, self.anchor = time);
         self.tick = tick;
         let jump = Duration::from_micros(self.anchor.as_micros().abs_diff(reading.as_micros()));
-        let waited = self.checkpoint.waited.saturating_add(elapsed);
+        let period = jump.clamp(DAY, DAY * WAIT_DAYS_MAX);
+        let final_wait_start = period.saturating_sub(FINAL_WAIT);
+        let mut waited = self.checkpoint.waited.saturating_add(elapsed);
+        if self.checkpoint.waited < final_wait_start {
+            waited = waited.min(final_wait_start);
+        }
         if jump <= STEP_MAX {
             self.checkpoint = SteadyTimeCheckpoint {
                 time: reading,
                 waited: Duration::ZERO,
             };
-        } else if waited >= jump.clamp(DAY, DAY * WAIT_DAYS_MAX) {
+        } else if waited >= period {
             *self = Self::accepted(reading, tick);
         } else {
             self.checkpoint = SteadyTimeCheckpoint { time, waited };
@@ -136,11 +144,25 @@ mod tests {
             let real = START.plus(DAY * days);
             for reading in [real.plus(jump), real.minus(jump)] {
                 let mut steady = SteadyTime::new(START, Tick::default());
-                steady.observe(reading, Tick::default().plus(DAY * days), None);
+                for hour in 0..=24 * days {
+                    let elapsed = DAY / 24 * hour;
+                    steady.observe(
+                        reading.minus(DAY * days).plus(elapsed),
+                        Tick::default().plus(elapsed),
+                        None,
+                    );
+                }
                 let expected = if is_followed { reading } else { real };
                 assert_eq!(steady.checkpoint.time, expected, "{jump:?} {days}");
             }
         }
+    }
+
+    #[test]
+    fn suspension_does_not_complete_the_waiting_period() {
+        let mut steady = SteadyTime::new(START, Tick::default());
+        steady.observe(START.plus(DAY * 365), Tick::default().plus(DAY * 30), None);
+        assert_eq!(steady.checkpoint.time, START.plus(DAY * 30));
     }
 
     #[test]

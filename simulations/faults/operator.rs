@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use atoll_core::format::namespace::HOME_WRITES;
-use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
-use atoll_core::model::limits::PARTITION_FAILURES_MAX;
+use atoll_core::model::ids::{Namespace, RegionId};
 
 use crate::evidence::Moment;
 use crate::faults::chaos::CRASH_STEPS_MAX;
@@ -35,11 +34,6 @@ pub struct Operator {
     rng: Rng,
     rate: u64,
     crash_percent: u64,
-    has_stale_homes: bool,
-    /// The nodes on which a handover has been delayed. More panics would suspend a partition.
-    delayed: Vec<Site>,
-    /// The partitions that fail next, one per interval.
-    panics: Vec<(Site, PartitionId)>,
     homed: Namespace,
     mode: Option<&'static str>,
     next: Moment,
@@ -55,9 +49,6 @@ impl Operator {
             rng: Rng::new(params.seed, "operator"),
             rate: if moves { params.workload.handovers } else { 0 },
             crash_percent: params.workload.home_crash_percent,
-            has_stale_homes: params.workload.has_stale_homes,
-            delayed: Vec::new(),
-            panics: Vec::new(),
             homed: HOME_NAMESPACE.parse().expect("a valid name"),
             mode: params.workload.home_writes.then_some(HOME_WRITES),
             next: Moment::default(),
@@ -81,11 +72,8 @@ impl Operator {
             return;
         }
         self.next = now + INTERVAL;
-        if self.panics.is_empty() && self.rng.below(INTERVALS) < self.rate {
+        if self.rng.below(INTERVALS) < self.rate {
             self.move_home(world);
-        }
-        if let Some((site, partition)) = self.panics.pop() {
-            world.inject_partition_panic(site, u64::from(partition.0));
         }
     }
 
@@ -110,27 +98,6 @@ impl Operator {
         true
     }
 
-    /// Restarts a follower of the partition that stores the home setting. The node keeps leading other
-    /// partitions, while its rows still name the old home region.
-    fn delay_handover(&mut self, world: &World, home: RegionId) {
-        for site in world.sites_of(home) {
-            let Some(handles) = world.handles(site) else {
-                continue;
-            };
-            let partition = handles.homes.setting_partition(&self.homed);
-            let led = handles
-                .partitions
-                .ids()
-                .filter(|id| handles.groups.leads(*id))
-                .count();
-            if led > 1 && !handles.groups.leads(partition) && !self.delayed.contains(&site) {
-                self.delayed.push(site);
-                self.panics = vec![(site, partition); PARTITION_FAILURES_MAX];
-                return;
-            }
-        }
-    }
-
     fn move_home(&mut self, world: &World) {
         let regions = world.regions();
         let mut endpoint = *self.rng.pick(&regions);
@@ -148,9 +115,6 @@ impl Operator {
         let target = *self.rng.pick(&others);
         if self.rng.percent(self.crash_percent) {
             self.pending_crash = Some((home, world.now() + CRASH_TIMEOUT));
-        }
-        if self.has_stale_homes && endpoint == home {
-            self.delay_handover(world, home);
         }
         let request = configure(&self.homed, "lww", Some(target), self.mode);
         let gateway = world.gateway();

@@ -31,7 +31,7 @@ pub fn mutation_by_name(name: &str) -> Option<Mutation> {
 }
 
 /// Mutations that only affect the Raft groups of multi-node regions.
-const MULTI_NODE_MUTATIONS: [Mutation; 14] = [
+const MULTI_NODE_MUTATIONS: [Mutation; 13] = [
     Mutation::ForgetVote,
     Mutation::AppendBeforeSync,
     Mutation::SnapshotWithoutVector,
@@ -42,7 +42,6 @@ const MULTI_NODE_MUTATIONS: [Mutation; 14] = [
     Mutation::ReuseNodeIncarnation,
     Mutation::IgnoreOldVoters,
     Mutation::ServeRemoved,
-    Mutation::CheckHomeLocally,
     Mutation::DropReplicaUnconfirmed,
     Mutation::VoteAfterDropping,
     Mutation::CheckpointBeforeApply,
@@ -141,7 +140,6 @@ fn biased_params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         ..RunParams::draw_with_nodes(seed, nodes)
     };
     match bug {
-        Mutation::CheckHomeLocally => move_stale_homes(&mut params),
         Mutation::HandOverWithoutDrain => move_homes(&mut params),
         Mutation::SkipWriteQuorum => {
             params.workload.keys = 2;
@@ -356,20 +354,6 @@ fn move_homes(params: &mut RunParams) {
         reads_percent: 60,
         ..params.workload.clone()
     };
-}
-
-/// Configures handovers that finish before a follower in the old home region has applied them.
-fn move_stale_homes(params: &mut RunParams) {
-    move_homes(params);
-    params.delay_ms = (10, 20);
-    params.loss_permille = 0;
-    params.faults = Faults::default();
-    params.workload.handovers = 8;
-    params.batch_delay_ms = 50;
-    params.workload.clients = 24;
-    params.workload.keys = 6;
-    params.workload.reads_percent = 30;
-    params.workload.has_stale_homes = true;
 }
 
 /// Configures frequent leader changes under large clock skew. A returning node has not persisted

@@ -94,6 +94,7 @@ fn procedures(bug: Mutation) -> Option<Selection> {
             only(3, 1, &[Feature::EvictRegions])
         }
         Mutation::EraseWithoutLeavingMember => only(3, 1, &[Feature::Erasures, Feature::Placements]),
+        Mutation::CheckHomeLocally => only(2, 3, &[Feature::MoveHomes]),
         Mutation::LeaveWithoutChunks => only(2, 1, &[Feature::DecommissionRegions]),
         Mutation::KeepEvictedHomes => only(3, 1, &[Feature::EvictRegions, Feature::MoveHomes]),
         Mutation::EvictWithoutPlacementSurvey => only(3, 1, &[Feature::EvictRegions, Feature::Placements]),

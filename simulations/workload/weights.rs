@@ -32,8 +32,6 @@ pub struct Workload {
     /// Percentage of handovers during which the old home region crashes, provided that they start
     /// in time.
     pub home_crash_percent: u64,
-    /// Whether followers in the old home region apply a handover late.
-    pub has_stale_homes: bool,
     /// Weight of atomic batches on records that share a hash tag.
     pub batches: u64,
     /// Percentage of writes with an idempotency key. These writes are retried and sometimes
@@ -73,7 +71,6 @@ impl Workload {
             strong: rng.sometimes(40, 4),
             is_single_node: true,
             home_crash_percent: 40,
-            has_stale_homes: false,
             equal_values: true,
             ..Self::default()
         };

@@ -239,6 +239,15 @@ pub async fn set_isolated(context: &Context, region: RegionId, is_isolated: bool
     context.world(apply).await;
 }
 
+/// Ends a network partition in one direction, so that only the region `to` receives the last writes.
+fn unblock(world: &World, from: RegionId, to: RegionId) {
+    for site in world.sites_of(from) {
+        for peer in world.sites_of(to) {
+            world.fabric().set_blocked(site, peer, false);
+        }
+    }
+}
+
 /// Returns the outcome of an eviction according to the latest region list of any node.
 fn resolution(world: &World, region: RegionId) -> Result<Resolution, String> {
     let nodes = world.sites().into_iter().filter_map(|site| world.handles(site));
@@ -403,6 +412,9 @@ impl Activity for Eviction {
                 let deadline = context.now() + context.rng().up_to(RECONNECT_DELAY_MAX);
                 let is_suspended = move |world: &mut World| resolution(world, region).is_err();
                 while context.now() < deadline && !context.world(is_suspended).await {}
+                let first = context.random_region();
+                context.world(move |world| unblock(world, region, first)).await;
+                context.sleep(context.rng().up_to(DETECTION_TIME)).await;
                 set_isolated(context, region, false).await;
             }
         };

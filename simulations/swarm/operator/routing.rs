@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_core::model::ids::RegionId;
+use atoll_core::model::limits::{PARTITION_FAILURES_MAX, PARTITION_RESTART_DELAY_MS};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use axum::http::Method;
-use futures_util::future::join3;
+use futures_util::future::{join, join_all, join3};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -47,6 +49,9 @@ pub const MOVE_HOMES: Definition = Definition {
 /// Approximate interval between drains, and their duration.
 const DRAIN_PAUSE: Duration = Duration::from_secs(3);
 const MOVE_PAUSE: Duration = Duration::from_secs(1);
+/// Number of locks that are requested while a node misses a handover, and the time between them.
+const RACES: u32 = 30;
+const RACE_INTERVAL: Duration = Duration::from_millis(20);
 const LOCK_PAUSE: Duration = Duration::from_millis(500);
 const DNS: &str = "/v1/cluster/dns";
 const LOCKS: &str = "moving-locks";
@@ -155,6 +160,59 @@ async fn move_home(context: &Context) -> Result<RegionId, String> {
     Ok(home)
 }
 
+/// Returns the leader of the system partition in `region`, and the leader of another partition.
+fn distinct_leaders(world: &World, region: RegionId) -> Option<(Site, Site)> {
+    let mut system = None;
+    let mut other = None;
+    for site in world.members_of(region) {
+        let handles = world.handles(site)?;
+        if handles.groups.leads(SYSTEM_PARTITION) {
+            system = Some(site);
+        } else if handles.partitions.ids().any(|id| handles.groups.leads(id)) {
+            other = Some(site);
+        }
+    }
+    system.zip(other)
+}
+
+/// Moves the home while the system partition keeps restarting on a node of the old home. That node
+/// has outdated settings, and competes with the new home for the same locks.
+async fn move_past_stale_node(context: &Context) -> Result<(), String> {
+    let home = context.eventually(|| move_home(context)).await?;
+    let next = context.regions().into_iter().find(|region| *region != home);
+    let leaders = context.world(move |world| distinct_leaders(world, home)).await;
+    let (Some(next), Some((leader, stale))) = (next, leaders) else {
+        return Ok(());
+    };
+    context.send_until_ok(stale, &lock("last")).await?;
+    let restarts = async {
+        for _ in 0..PARTITION_FAILURES_MAX {
+            let partition = u64::from(SYSTEM_PARTITION.0);
+            context
+                .world(move |world| world.inject_partition_panic(stale, partition))
+                .await;
+            context
+                .sleep(Duration::from_millis(PARTITION_RESTART_DELAY_MS - 10))
+                .await;
+        }
+    };
+    let races = (0..RACES).map(|number| async move {
+        context.sleep(RACE_INTERVAL * number).await;
+        let call = lock(&format!("race-{number}")).header("if-none-match", "*");
+        let (old, new) = join(context.send(stale, &call), context.send(next, &call)).await;
+        if old.is_success() && new.is_success() {
+            context.violation(
+                Property::Safety,
+                format!("a lock was granted twice: {old} and {new}"),
+            );
+        }
+    });
+    let call = home_move(next);
+    Box::pin(join3(restarts, context.send(leader, &call), join_all(races))).await;
+    context.reached("home moved while a node had outdated settings");
+    Ok(())
+}
+
 impl HomeMoves {
     async fn request_locks(&self, context: &Context) {
         let mut next = 0;
@@ -203,6 +261,13 @@ impl Activity for HomeMoves {
             self.request_locks(context),
         ))
         .await;
+        Ok(())
+    }
+
+    async fn drill(&self, context: &Context) -> Result<(), String> {
+        if context.plan().shape.nodes > 1 {
+            Box::pin(move_past_stale_node(context)).await?;
+        }
         Ok(())
     }
 

@@ -233,6 +233,7 @@ impl Departures {
                 "the state of {region} changed during the request: see `atoll region list`, and try again"
             )));
         }
+        tracing::warn!("{}", suspension_notice(region));
         Box::pin(self.surveyor.guard_abandonment(Some(region), "--abandon-objects")).await?;
         list.require_other_copies(region)?;
         let next = list.evict(region, self.successor(list, region, successor))?;
@@ -283,6 +284,7 @@ impl Departures {
         };
         let waiting_for = match state {
             _ if list.is_fenced(&local) => None,
+            _ if list.is_suspended(&region) => Some(suspension_notice(region)),
             MemberState::Leaving => self.departure_survey.obstacle(region, region).await,
             MemberState::Active if self.peers.secondary_of(region).is_some() && !homes.is_empty() => {
                 self.departure_survey.obstacle(region, region).await
@@ -420,6 +422,10 @@ impl Departures {
         }
         Ok(())
     }
+}
+
+fn suspension_notice(region: RegionId) -> String {
+    format!("{region} is suspended: its changes are rejected until it reconnects or is evicted")
 }
 
 /// Position of the check that other regions have this region's chunks.

@@ -485,6 +485,7 @@ impl std::fmt::Display for RegionList {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let members = self.entries.iter().filter_map(|entry| match entry.state {
             MemberState::Removed => None,
+            state if self.is_suspended(&entry.id) => Some(format!("{} {state} and suspended", entry.id)),
             MemberState::Active => Some(match entry.secondary {
                 Some(secondary) => format!("{} {secondary}", entry.id),
                 None => entry.id.to_string(),

@@ -415,7 +415,7 @@ impl DurabilitySurveyor {
             for survey in surveys {
                 survey.catch_up_on(lost).boxed().await.map_err(|error| {
                     RequestError::unavailable(format!(
-                        "the objects of {lost} cannot be checked ({error}), so nothing was changed: \
+                        "the objects of {lost} cannot be checked ({error}), so it was not evicted: \
                          try again, or pass {option}"
                     ))
                 })?;
@@ -444,7 +444,7 @@ impl DurabilitySurveyor {
                 _ => "the data of the objects that `atoll status` names".to_owned(),
             };
             return Err(RequestError::Conflict(format!(
-                "no reachable node has {data}, so nothing was changed: start the unreachable nodes, \
+                "no reachable node has {data}, so the request was rejected: start the unreachable nodes, \
                  or pass {option} to continue without this data"
             )));
         }

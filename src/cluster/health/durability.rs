@@ -140,6 +140,20 @@ impl DataDurability {
     }
 }
 
+/// Returns the number of node failures that all of `data` survives, or `None` if an engine has no
+/// valid survey. A worse state can hide `unknown`, but the engine's rows then have no tolerance.
+fn lowest_tolerance(data: &[DataDurability]) -> Option<usize> {
+    let is_unknown = |data: &DataDurability| {
+        data.state == DurabilityState::Unknown
+            || (data.kind == Subject::Rows && data.failure_tolerance.is_none())
+    };
+    if data.iter().any(is_unknown) {
+        return None;
+    }
+    let on_nodes = data.iter().filter(|data| !data.is_external());
+    on_nodes.filter_map(|data| data.failure_tolerance).min()
+}
+
 impl DurabilityReport {
     /// Combines the latest surveys and the conditions of an engine and its placements.
     pub fn new(checker: &HealthChecker) -> Self {
@@ -159,18 +173,18 @@ impl DurabilityReport {
         }
         let states: BTreeSet<_> = report.data.iter().map(|data| data.state).collect();
         report.state = states.last().copied().unwrap_or(DurabilityState::Unknown);
-        if !states.contains(&DurabilityState::Unknown) {
-            let on_nodes = report.data.iter().filter(|data| !data.is_external());
-            report.failure_tolerance = on_nodes.filter_map(|data| data.failure_tolerance).min();
-        }
+        report.failure_tolerance = lowest_tolerance(&report.data);
         report
     }
 
     fn add_engine(&mut self, placement: Option<PlacementName>, checker: &HealthChecker) {
         let view = checker.durability.view.lock().clone();
-        match &view.survey {
-            Some(survey) => self.add_survey(placement, survey, checker),
-            None => self.raise(Subject::Rows, placement, DurabilityState::Unknown),
+        if let Some(survey) = &view.survey {
+            self.add_survey(placement, survey, checker);
+        } else {
+            self.raise(Subject::Rows, placement, DurabilityState::Unknown);
+            // A condition can replace the state of the rows, but does not cover object data.
+            self.raise(Subject::Chunks, placement, DurabilityState::Unknown);
         }
         let mut conditions = checker.engine_conditions();
         for (node, mut condition) in view.conditions {
@@ -252,6 +266,26 @@ impl DurabilityReport {
             }
             Some(data) => data.state = data.state.max(state),
             None => self.data.push(DataDurability::new(kind, placement, state)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn complete_engine_does_not_hide_an_engine_without_a_valid_survey() {
+        let rows = |state, failure_tolerance| DataDurability {
+            failure_tolerance,
+            ..DataDurability::new(Subject::Rows, None, state)
+        };
+        for tolerance in [Some(0), None] {
+            let data = [
+                rows(DurabilityState::Complete, Some(2)),
+                rows(DurabilityState::AtRisk, tolerance),
+            ];
+            assert_eq!(lowest_tolerance(&data), tolerance);
         }
     }
 }

@@ -119,13 +119,14 @@ impl RedundancyByRegion {
     }
 }
 
+/// Returns whether a report is incomplete. The objects of an unavailable partition are not surveyed.
 fn is_unknown(region: &RegionDurability) -> bool {
+    let is_unsurveyed = |data: &DataRedundancy| {
+        data.state == RedundancyState::Unknown
+            || (data.kind == DataKind::Rows && data.state == RedundancyState::Unavailable)
+    };
     let report = &region.durability;
-    report.state == RedundancyState::Unknown
-        || report
-            .data
-            .iter()
-            .any(|data| data.state == RedundancyState::Unknown)
+    report.failure_tolerance.is_none() || report.data.iter().any(is_unsurveyed)
 }
 
 fn is_unreadable(data: &DataRedundancy) -> bool {
@@ -189,6 +190,15 @@ mod tests {
         assert!(!redundancy("at_risk", "reduced").has_unknown_state());
         assert!(redundancy("unknown", "unknown").has_unknown_state());
         assert!(redundancy("at_risk", "unknown").has_unknown_state());
+    }
+
+    #[test]
+    fn unavailable_partition_makes_the_redundancy_unknown() {
+        let mut regions = redundancy("unavailable", "unavailable");
+        for region in regions.0.values_mut().flatten() {
+            region.durability.data[0].kind = DataKind::Rows;
+        }
+        assert!(regions.has_unknown_state());
     }
 
     #[test]

@@ -70,12 +70,8 @@ pub const LOSE_MAJORITY: Definition = Definition {
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time in which a region encodes a new object and releases its replicas.
 const PACKING_TIME: Duration = Duration::from_secs(4);
-/// Percentage of restores in which the intact nodes start later, so that the older state prevails.
-const LATE_START_PERCENT: u64 = 50;
-/// Percentage of restores in which a client uses the intact nodes as soon as they start.
-const EAGER_CLIENT_PERCENT: u64 = 50;
 /// Percentage of restores during whose recovery the snapshots for another restore are taken.
-const OVERLAP_PERCENT: u64 = 40;
+const OVERLAP_PERCENT: u64 = 30;
 /// Interval at which the operator checks for blocked merges during an upgrade.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time in which the nodes of a region detect a node that has started.
@@ -308,17 +304,43 @@ async fn restore_majority(context: &Context, region: RegionId) -> Result<(), Str
     let Some(_claim) = Claim::region(context, region).await else {
         return Ok(());
     };
-    Box::pin(roll_back_majority(context, region)).await?;
-    if context.rng().percent(OVERLAP_PERCENT) {
-        Box::pin(roll_back_majority(context, region)).await?;
+    let mut sites = members(context, region).await;
+    if sites.len() > 1 && context.rng().percent(OVERLAP_PERCENT) {
+        Box::pin(roll_back_majority(
+            context,
+            region,
+            sites.clone(),
+            IntactNodes::StartLate,
+        ))
+        .await?;
+        // The next snapshots include a diverged replica, which leaves the region with three histories.
+        sites.reverse();
+        return Box::pin(roll_back_majority(context, region, sites, IntactNodes::StartLate)).await;
     }
-    Ok(())
+    let intact = *context
+        .rng()
+        .pick(&[IntactNodes::KeepRunning, IntactNodes::StartLateAndServe]);
+    Box::pin(roll_back_majority(context, region, sites, intact)).await
 }
 
-async fn roll_back_majority(context: &Context, region: RegionId) -> Result<(), String> {
-    let mut restored = members(context, region).await;
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IntactNodes {
+    KeepRunning,
+    /// The nodes start after the restored nodes, so that the older state prevails.
+    StartLate,
+    /// Like `StartLate`, and a client uses each node at once.
+    StartLateAndServe,
+}
+
+/// Restores the first majority of the members in `restored`.
+async fn roll_back_majority(
+    context: &Context,
+    region: RegionId,
+    mut restored: Vec<Site>,
+    intact: IntactNodes,
+) -> Result<(), String> {
     let mut late = restored.split_off(restored.len().min(restored.len() / 2 + 1));
-    if !context.rng().percent(LATE_START_PERCENT) {
+    if intact == IntactNodes::KeepRunning {
         late.clear();
     }
     let is_packing = context.plan().has(Feature::ErasureCoding) && context.plan().has(Feature::Objects);
@@ -331,7 +353,7 @@ async fn roll_back_majority(context: &Context, region: RegionId) -> Result<(), S
         packing::store(context, region, &key, packing::WARM).await?;
     }
     let images = take_snapshots(context, restored.clone()).await;
-    let has_client = context.plan().has(Feature::Records) && context.rng().percent(EAGER_CLIENT_PERCENT);
+    let has_client = context.plan().has(Feature::Records) && intact == IntactNodes::StartLateAndServe;
     let key = Key::register(
         "records",
         &format!("rolled-back-{}", context.now().elapsed().as_millis()),

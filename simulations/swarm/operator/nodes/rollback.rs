@@ -190,11 +190,12 @@ fn delete_foreign_objects(world: &World, region: RegionId) {
 }
 
 /// Kills `victims` if the other members of the `live` regions durably have all their writes.
-fn try_kill(world: &mut World, victims: &[Site], live: &[RegionId]) -> bool {
+fn try_kill(world: &mut World, victims: &[Site], live: &[RegionId]) -> Option<Progress> {
     let members = live.iter().flat_map(|region| world.members_of(*region));
     let survivors: Vec<Site> = members.filter(|site| !victims.contains(site)).collect();
-    if !Progress::read(world, &survivors).covers(&Progress::read(world, victims)) {
-        return false;
+    let writes = Progress::read(world, victims);
+    if !Progress::read(world, &survivors).covers(&writes) {
+        return None;
     }
     let is_synced = survivors
         .iter()
@@ -205,7 +206,7 @@ fn try_kill(world: &mut World, victims: &[Site], live: &[RegionId]) -> bool {
         });
     // A stopped node may have acknowledged writes in its Raft log that it has yet to apply again.
     if !is_synced || !victims.iter().all(|site| world.is_serving(*site)) {
-        return false;
+        return None;
     }
     for &site in victims {
         // A frozen process cannot acknowledge another write before it crashes.
@@ -213,24 +214,20 @@ fn try_kill(world: &mut World, victims: &[Site], live: &[RegionId]) -> bool {
         machines::kill(world, site);
         world.recorder().allow_rewritten_logs(site.region);
     }
-    true
+    Some(writes)
 }
 
-/// Returns whether `victims` were killed at a moment without unreplicated writes.
-async fn kill_when_replicated(context: &Context, victims: &[Site]) -> bool {
+/// Tries to kill `victims` at a moment without unreplicated writes, and returns their writes.
+async fn kill_when_replicated(context: &Context, victims: &[Site]) -> Option<Progress> {
     for _ in 0..ATTEMPTS_MAX {
         let live = context.regions();
         let victims = victims.to_vec();
-        if context.world(move |world| try_kill(world, &victims, &live)).await {
-            return true;
+        if let Some(writes) = context.world(move |world| try_kill(world, &victims, &live)).await {
+            return Some(writes);
         }
         context.sleep(CHECK_INTERVAL).await;
     }
-    false
-}
-
-async fn read_progress(context: &Context, sites: Vec<Site>) -> Progress {
-    context.world(move |world| Progress::read(world, &sites)).await
+    None
 }
 
 /// Waits until each write is on some node of the region, and leaves the rest to [`Recoveries`].
@@ -367,11 +364,10 @@ async fn roll_back_majority(
         context.sleep(PACKING_TIME).await;
     }
     let _loss = losses::planned(context).await;
-    if !kill_when_replicated(context, &restored).await {
+    let Some(writes) = kill_when_replicated(context, &restored).await else {
         return Ok(());
-    }
+    };
     let since = context.now();
-    let writes = read_progress(context, restored).await;
     for &site in &late {
         context.world(move |world| machines::kill(world, site)).await;
     }
@@ -425,11 +421,10 @@ async fn lose_majority(context: &Context, region: RegionId) -> Result<(), String
     }
     lost.truncate(lost.len() / 2 + 1);
     let _loss = losses::planned(context).await;
-    if !kill_when_replicated(context, &lost).await {
+    let Some(writes) = kill_when_replicated(context, &lost).await else {
         return Ok(());
-    }
+    };
     let since = context.now();
-    let writes = read_progress(context, lost.clone()).await;
     context.sleep(REPLACEMENT_TIME).await;
     for &site in &lost {
         context

@@ -79,6 +79,10 @@ async fn removal_waits_for_the_placement_and_the_replacement_joins_it() {
         .write("POST /v1/cluster/nodes/eu-3/remove?fewer_replicas=true", "")
         .await;
     until(async || cluster[2].handles().groups.expelled().is_some()).await;
+    cluster[2]
+        .request("GET /v1/cluster/nodes", &[], "")
+        .await
+        .expect(503);
     assert_eq!(nodes(&cluster[0]).await["nodes"][2]["state"], "leaving");
     for node in &cluster.nodes()[..2] {
         let view = nodes(node).await;

@@ -9,7 +9,7 @@ use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Get, Post};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
-use crate::problem::HttpResult;
+use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
@@ -122,6 +122,10 @@ fn describe_node(view: &RegionNodeView) -> RegionNode {
 }
 
 async fn list(api: &ClusterApi) -> HttpResult {
+    // The view of a removed node never changes again, so a command would poll it forever.
+    if let Some(reason) = api.health_checker.groups.expelled() {
+        return Err(Problem::unavailable(reason));
+    }
     let mut listed = describe(&api.node_admin.nodes().await);
     listed.rebuilding |= !api.surveyor.is_rebuilt();
     inject_bug!(

@@ -143,7 +143,7 @@ fn deletion_and_security(bug: Mutation) -> Option<Selection> {
         Mutation::OmitDeliveryTimestamp => {
             only(1, 1, &[Feature::Clones, Feature::Sinks, Feature::ExternalFaults])
         }
-        Mutation::EncryptWithStaleKmsKey => only(1, 3, &[Feature::KmsKeys, Feature::StaleMetadata]),
+        Mutation::EncryptWithStaleKmsKey => only(1, 3, &[Feature::KmsKeys]),
         Mutation::RejectKeyWithoutRefresh => only(1, 3, &[Feature::AccessKeys, Feature::StaleMetadata]),
         Mutation::DeliverFromClone => only(1, 1, &[Feature::Clones, Feature::Sinks]),
         Mutation::ChangeDeliveryIds => only(1, 1, &[Feature::Sinks, Feature::Upgrade, Feature::Crashes]),

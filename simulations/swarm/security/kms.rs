@@ -97,6 +97,47 @@ struct KeyLifecycle;
 
 #[async_trait]
 impl Activity for KeyLifecycle {
+    /// Writes through a node that has reconnected, but has not applied the disabling of a key yet.
+    async fn drill(&self, context: &Context) -> Result<(), String> {
+        let sites = members(context, vec![context.random_region()]).await;
+        let [stale, other, _, ..] = sites[..] else {
+            return Ok(());
+        };
+        context
+            .send_until_ok(stale, &Call::put(format!("{KEYS}/missed")))
+            .await?;
+        let fabric = context.world(|world| world.fabric().clone()).await;
+        let set_isolated = |is_isolated| {
+            for &site in &sites[1..] {
+                fabric.set_blocked(stale, site, is_isolated);
+                fabric.set_blocked(site, stale, is_isolated);
+            }
+        };
+        set_isolated(true);
+        let disabled = context
+            .send_until_ok(other, &Call::post(format!("{KEYS}/missed/disable")))
+            .await?;
+        context
+            .world(move |world| world.machine(stale).disk.stall_until(world.now() + PAUSE * 2))
+            .await;
+        set_isolated(false);
+        context.sleep(PAUSE).await;
+        let write = upload(
+            &Key::object(BUCKET, "missed"),
+            "missed",
+            Bytes::from_static(MARKER.as_bytes()),
+        );
+        let reply = context.send(stale, &write).await;
+        if reply.is_success() {
+            context.violation(
+                Property::Honesty,
+                format!("the KMS key is usable after {disabled}: {reply}"),
+            );
+        }
+        context.sleep(PAUSE * 2).await;
+        Ok(())
+    }
+
     async fn run(&self, context: &Context) -> Result<(), String> {
         let path = format!("{KEYS}/{CYCLED}");
         let mut generation = 0;

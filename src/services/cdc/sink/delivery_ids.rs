@@ -21,6 +21,18 @@ use crate::cdc::sink::service::SinkService;
 /// Time from finalization to the cutover, in which the regions converge on one cutover record.
 const CUTOVER_DELAY: Duration = Duration::from_secs(3600);
 
+/// Returns the current time, or the time of the newest change if the clocks have been set back.
+fn latest_change_time(sinks: &SinkService) -> WallTime {
+    let mut latest = sinks.clock.latest_time();
+    for partition in sinks.partitions.ids() {
+        let newest = sinks
+            .partitions
+            .read(partition, |view| view.timestamps.values().max().copied());
+        latest = latest.max(newest.unwrap_or_default().wall());
+    }
+    latest
+}
+
 /// Assigns the delivery IDs of one engine.
 #[derive(Clone, Copy)]
 pub(super) struct DeliveryIds {
@@ -44,7 +56,7 @@ impl DeliveryIds {
         let mut cutover = SINK_ID_CUTOVER.get(sinks.log.database.store.as_ref(), &())?;
         if cutover.is_none() && levels.active() >= FeatureLevel::V3 {
             let time = if has_delivered {
-                sinks.clock.latest_time().plus(CUTOVER_DELAY)
+                latest_change_time(sinks).plus(CUTOVER_DELAY)
             } else {
                 WallTime::default()
             };

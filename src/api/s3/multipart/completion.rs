@@ -246,7 +246,16 @@ pub(in crate::s3) async fn complete(
     let condition = conditions.for_write(call, (&target, &key), None).await?;
     let protection = Protection::unlock_parts(call, &bucket, &initiated.object, &mut parts).await?;
     check_key_for_checksums(call, &protection, &initiated.object, &requested)?;
-    let selected = select_parts(&requested, &parts, &initiated.object)?;
+    let selected = match select_parts(&requested, &parts, &initiated.object) {
+        // The initiating region accepts new parts until it receives the home region's completion.
+        Err(err) if initiated.object.etag == HOME_ONLY_ETAG => {
+            bucket.region = call.api.namespaces.get(&bucket.name).home_region;
+            return replay_completion(call, &bucket, &key, &requested, input)
+                .await?
+                .ok_or(err);
+        }
+        selected => selected?,
+    };
     let mut version = build_version(&initiated.object, &selected, &input)?;
     let destination = call.destination(&bucket, &key);
     let admission = &call.authorized().admission;

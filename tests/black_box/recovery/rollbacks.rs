@@ -456,6 +456,11 @@ async fn operator_resumes_a_home_region_without_an_unreachable_node() {
         check(status.contains("node us-east-3 may have newer writes"), status)
     })
     .await;
+    let erasure = "/v1/cluster/erasures?namespace=shop&all=true";
+    survivors[0].call("POST", erasure, "").await.expect(503);
+    let destroy = "/v1/cluster/durability/check?action=destroy&targets=us-east-3";
+    let verdict = survivors[0].call("GET", destroy, "").await.expect(200);
+    assert!(verdict.text().contains("lost in a restart"), "{}", verdict.text());
     // The stopped node may have data in a namespace that appears to be empty.
     let policy = r#"{"conflict_policy": "siblings"}"#;
     survivors[0]

@@ -20,6 +20,7 @@ use crate::runner::node_changes::{
     self, with_default_raft_retention, with_fixed_membership, with_three_replicas, with_wiped_disks,
 };
 use crate::runner::params::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, RunParams};
+use crate::swarm::{Feature, Plan, mutations};
 use crate::workload::Workload;
 use crate::world::traps::Effect::{CrashAfter, CrashBefore, DiskFull, Fail};
 use crate::world::traps::WritePoint::{Install, SplitCommit, SplitCopy};
@@ -34,7 +35,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 54] = [
+const SCENARIOS: [Scenario; 55] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -380,6 +381,16 @@ const SCENARIOS: [Scenario; 54] = [
             tickets::RECLAIMED,
             "rows of another region joined",
         ],
+    },
+    Scenario {
+        name: "completion-repeated-after-a-new-part",
+        description: "swarm seed 120: a part is replaced while the home region completes its upload",
+        params: || {
+            use Feature::{Crashes, EvictRegions, Multipart, Partitions, Placements, Upgrade};
+            let features = [Crashes, EvictRegions, Multipart, Partitions, Placements, Upgrade];
+            Plan::draw(120, &mutations::only(3, 1, &features)).params()
+        },
+        must_reach: &["completion repeated"],
     },
     Scenario {
         name: "three-to-nine-nodes",

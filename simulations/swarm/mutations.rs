@@ -164,7 +164,7 @@ fn deletion_and_security(bug: Mutation) -> Option<Selection> {
 }
 
 /// Selects `features` in a cluster of `regions` regions with `nodes` nodes each.
-fn only(regions: u64, nodes: u64, features: &[Feature]) -> Selection {
+pub fn only(regions: u64, nodes: u64, features: &[Feature]) -> Selection {
     Selection {
         only: features.to_vec(),
         without: Vec::new(),

@@ -122,7 +122,11 @@ const SCENARIOS: [Scenario; 55] = [
     Scenario {
         name: "removal-with-one-replica",
         description: "nodes leave a region with one replica per partition, and detect their removal",
-        params: node_changes::with_one_replica,
+        // The seed must leave a removed node running until the end.
+        params: || RunParams {
+            seed: 15,
+            ..node_changes::with_one_replica()
+        },
         must_reach: &["removed node served no requests"],
     },
     Scenario {

@@ -543,7 +543,9 @@ async fn node_without_a_quorum_returns_settings_only_to_eventual_reads() {
     // Outlasts the leader's lease.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let node = cluster.node("us-1");
-    node.api("GET /v1/data/shop", &[], "").await.expect(503);
+    api_client::send(node, "GET /v1/data/shop", &[], "")
+        .await
+        .expect(503);
     let eventual = [("atoll-consistency", "eventual")];
     node.api("GET /v1/data/shop", &eventual, "").await.expect(200);
     cluster.stop().await;

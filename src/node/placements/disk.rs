@@ -209,4 +209,9 @@ impl PlacementStorage for DiskStorage {
         let disks = self.disks.for_placement(copy);
         tokio::task::spawn_blocking(move || disks.delete_engine()).await?
     }
+
+    async fn confirm_deletion(&self, copy: CopyId) -> io::Result<()> {
+        let disks = self.disks.for_placement(copy);
+        tokio::task::spawn_blocking(move || disks.confirm_deletion()).await?
+    }
 }

@@ -218,7 +218,16 @@ impl Hosted {
             .collect()
     }
 
-    /// Returns `false` if a copy may remain because of the cold store or a full disk. Failing instead
+    /// Reports `copies` to the erasures that wait for them, unless a disk may still have a copy.
+    async fn report_deleted(&self, copies: BTreeSet<CopyId>) -> std::io::Result<()> {
+        for &copy in &copies {
+            self.parts.storage.confirm_deletion(copy).await?;
+        }
+        self.parts.metadata.set_deleted_copies(copies);
+        Ok(())
+    }
+
+    /// Returns `false` if a copy may remain because of the cold store or a disk. Failing instead
     /// would stop the engines from following their definitions until the task restarts.
     async fn delete_obsolete(&self) -> Result<bool, Failure> {
         let mut deferred = None;
@@ -271,7 +280,10 @@ impl Hosted {
                      delete it if its data is no longer needed");
             }
         }
-        self.parts.metadata.set_deleted_copies(&stopped - &remaining);
+        if let Err(error) = self.report_deleted(&stopped - &remaining).await {
+            tracing::warn!(%error, "failed to confirm the deletion of an obsolete copy");
+            has_failed = true;
+        }
         let is_complete = deferred.is_none() && !has_failed;
         self.parts
             .global

@@ -62,4 +62,13 @@ pub trait PlacementStorage: Send + Sync {
     /// # Errors
     /// Fails if a file cannot be deleted. The call can be repeated.
     async fn delete(&self, copy: CopyId) -> io::Result<()>;
+
+    /// Confirms that a copy is durably absent from all disks. The default suits storage whose
+    /// deletions are atomic and durable.
+    ///
+    /// # Errors
+    /// Fails if the copy may remain, for example on a failed disk.
+    async fn confirm_deletion(&self, _copy: CopyId) -> io::Result<()> {
+        Ok(())
+    }
 }

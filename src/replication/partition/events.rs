@@ -22,7 +22,9 @@ use atoll_core::model::records::{RecordType, RowId};
 use atoll_core::model::services::{ChangeId, Effect, Event, Resolution, Selector, Value};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::Family;
-use atoll_storage::partition::{LogTail, NextEntry, ObjectRowReader, StoredRows, read_state, scan};
+use atoll_storage::partition::{
+    DELIVERED_RULE_ID, LogTail, NextEntry, ObjectRowReader, StoredRows, read_state, scan,
+};
 use bytes::Bytes;
 
 use crate::partition::reading::LiveRowReader;
@@ -264,6 +266,7 @@ impl PageBuilder<'_> {
             for (number, (of, notification)) in commit.notifications.iter().enumerate() {
                 if *of == index
                     && notification.sink == *name
+                    && (!commit.changes[index].is_redacted() || notification.rule_id != DELIVERED_RULE_ID)
                     && let Some(event) = self.event(commit, index, None)?
                 {
                     self.page

@@ -194,3 +194,18 @@ async fn segments_with_the_same_number_on_two_disks_are_both_adopted() {
     assert_eq!(chunks.get(first).await.unwrap().unwrap(), "first");
     assert_eq!(chunks.get(second).await.unwrap().unwrap(), "second");
 }
+
+#[test]
+fn deletion_is_not_confirmed_while_a_failed_disk_may_have_the_copy() {
+    let data = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a"]).for_placement(CopyId::parse("eu-1").unwrap());
+    let disk = disks.all().pop().unwrap();
+    fs::create_dir_all(disks.root(&disk)).unwrap();
+    disk.set_failure(Some("unmounted".to_owned()));
+    disks.delete_engine().unwrap();
+    assert!(disks.confirm_deletion().is_err());
+    disk.set_failure(None);
+    assert!(disks.confirm_deletion().is_err());
+    disks.delete_engine().unwrap();
+    disks.confirm_deletion().unwrap();
+}

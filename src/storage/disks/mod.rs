@@ -430,6 +430,25 @@ impl Disks {
         Ok(())
     }
 
+    /// Makes the deletion of the engine's directory durable on every disk. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if a disk is unreadable, still has the directory, or cannot be synced.
+    pub fn confirm_deletion(&self) -> io::Result<()> {
+        for disk in self.all() {
+            let root = self.root(&disk);
+            if !disk.is_readable() || disk.check_mounted().is_err() || root.try_exists()? {
+                let reason = format!("{} may still exist: see `atoll storage status`", root.display());
+                return Err(io::Error::other(reason));
+            }
+            let parent = disk.path.join(PLACEMENTS_DIRECTORY);
+            if parent.try_exists()? {
+                File::open(parent)?.sync_all()?;
+            }
+        }
+        Ok(())
+    }
+
     fn all(&self) -> Vec<Arc<DataDisk>> {
         self.disks.read().clone()
     }

@@ -40,6 +40,10 @@ use crate::partition::rows::{ReadError, StoredRows};
 use crate::partition::search_index::SearchIndex;
 use crate::partition::staged::put_step;
 
+/// The rule ID of a notification that was delivered before its change was redacted. The other
+/// notifications of redacted changes have an empty rule ID.
+pub const DELIVERED_RULE_ID: &str = "-";
+
 /// An error building an entry. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {

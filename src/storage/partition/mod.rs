@@ -30,7 +30,7 @@ mod snapshot_test_kit;
 mod staged;
 
 pub use dropping::{ReplicaDrop, finish_drops, highest_log_id, read_drop};
-pub use entry::{BuiltEntry, EntryBuilder, EntryError};
+pub use entry::{BuiltEntry, DELIVERED_RULE_ID, EntryBuilder, EntryError};
 pub use erasure::{
     discard_staged_snapshot, erasable_conflicts, erasable_outcomes, erasable_rows, has_logged,
     has_raft_entries, has_staged,

@@ -13,6 +13,7 @@ use atoll_core::format::{DurabilityRequest, HeldPartitions, NodeDurabilityReport
 use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::{ChunkId, StorageReport};
+use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::records::RowId;
 use atoll_core::model::{RequestError, limits};
 use atoll_objects::chunks::LocalChunks;
@@ -20,6 +21,7 @@ use atoll_objects::erasure_coding::{PackReader, PackRegion};
 use atoll_replication::multiraft::{CallKind, RaftHandles};
 use atoll_runtime::env::ShardError;
 use atoll_runtime::env::store::{Store, StoreError};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::{Database, NodeChunks, needed_after, rows_needing};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -243,6 +245,29 @@ impl Inventory {
             held: survey.complete,
             current: survey.complete,
         })
+    }
+
+    /// Waits until each partition has a replica with all its manifests, and returns `false` on a
+    /// timeout. A survey omits the chunks of a missing manifest.
+    pub(super) async fn wait_for_manifests(&self) -> bool {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let is_linearizable = true;
+        let mut incomplete = PartitionSet::all(self.identity.partitions);
+        let mut retrier = RetryPolicy::BACKGROUND.start();
+        loop {
+            for node in self.reachable() {
+                let request = calls::SurveyReferences(Vec::new(), is_linearizable);
+                if let Some(survey) = self.call(node, request).await {
+                    incomplete = incomplete.difference(&survey.complete);
+                }
+                if incomplete.is_empty() {
+                    return true;
+                }
+            }
+            if !retrier.pause_before(deadline).await {
+                return false;
+            }
+        }
     }
 
     /// Lists the chunks that a node's rows reference. An old node omits its missing chunks.

@@ -407,18 +407,25 @@ impl DurabilitySurveyor {
                 )));
             }
         }
+        let mut has_manifests = true;
         if let Some(lost) = evicted {
-            let mut surveys = vec![Arc::clone(&self.departure_survey)];
+            let mut surveys = vec![(Arc::clone(&self.departure_survey), Arc::clone(&self.inventory))];
             for (_, engine) in self.surveyors.running() {
-                surveys.push(Arc::clone(&engine.departure_survey));
+                surveys.push((
+                    Arc::clone(&engine.departure_survey),
+                    Arc::clone(&engine.inventory),
+                ));
             }
-            for survey in surveys {
+            for (survey, inventory) in surveys {
                 survey.catch_up_on(lost).boxed().await.map_err(|error| {
                     RequestError::unavailable(format!(
                         "the objects of {lost} cannot be checked ({error}), so it was not evicted: \
                          try again, or pass {option}"
                     ))
                 })?;
+                if has_manifests && inventory.peers.list().is_linked(&lost) {
+                    has_manifests = inventory.wait_for_manifests().boxed().await;
+                }
             }
         }
         for (name, surveyed) in self.survey_all(None).await {
@@ -446,6 +453,13 @@ impl DurabilitySurveyor {
             return Err(RequestError::Conflict(format!(
                 "no reachable node has {data}, so the request was rejected: start the unreachable nodes, \
                  or pass {option} to continue without this data"
+            )));
+        }
+        // Reported last, because a retry cannot help if the survey has found unavailable data.
+        if !has_manifests {
+            return Err(RequestError::unavailable(format!(
+                "this region has yet to receive the chunk lists of some objects, so their data \
+                 cannot be checked: try again, use another region, or pass {option}"
             )));
         }
         Ok(())

@@ -4,7 +4,7 @@ use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::log::{LogKey, LogSeqKey};
 use atoll_core::format::values;
 use atoll_core::model::ids::{Namespace, ReplicaId};
-use atoll_core::model::objects::PackChange;
+use atoll_core::model::objects::{Notification, PackChange};
 use atoll_core::model::partitions::repair::{Repair, RowRepair};
 use atoll_core::model::partitions::{AgedOutcome, Redaction, ResyncStep, RowHasher};
 use atoll_core::model::records::rows::Row;
@@ -14,7 +14,7 @@ use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::store::Family;
 use bytes::Bytes;
 
-use super::{EntryBuilder, EntryError};
+use super::{DELIVERED_RULE_ID, EntryBuilder, EntryError};
 use crate::pack_catalog::PackCatalog;
 use crate::partition::purge_index::PurgeBatch;
 use crate::partition::rows::ReadError;
@@ -90,16 +90,11 @@ impl EntryBuilder<'_> {
                     change.redact();
                 }
             }
-            if redaction.is_delivered {
-                commit
-                    .notifications
-                    .retain(|(position, _)| !redaction.changes.contains(position));
-            }
-            for (position, notification) in &mut commit.notifications {
-                if redaction.changes.contains(position) {
-                    notification.redact();
-                }
-            }
+            redact_notifications(
+                &mut commit.notifications,
+                &redaction.changes,
+                redaction.is_delivered,
+            );
             let redacted = values::encode_redacted_commit(&commit);
             self.writes.put(Family::Log, &key, &redacted);
             self.state.log_bytes =
@@ -200,5 +195,57 @@ impl EntryBuilder<'_> {
             .map_err(ReadError::from)?;
         let before = stored.and_then(|row| decode(&row).ok());
         Ok(Some(RowReplacement { id, before, after }))
+    }
+}
+
+/// Redacts the notifications of `changes`. A delivery ID includes the notification's index, so a
+/// delivered notification leaves a placeholder unless it is the last in its commit.
+fn redact_notifications(
+    notifications: &mut Vec<(usize, Notification)>,
+    changes: &[usize],
+    is_delivered: bool,
+) {
+    while is_delivered
+        && notifications
+            .last()
+            .is_some_and(|(position, _)| changes.contains(position))
+    {
+        notifications.pop();
+    }
+    for (position, notification) in notifications {
+        if changes.contains(position) {
+            notification.redact();
+            if is_delivered {
+                notification.rule_id.push_str(DELIVERED_RULE_ID);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::model::objects::{Cause, EventType};
+
+    use super::*;
+
+    #[test]
+    fn redaction_preserves_the_indexes_of_other_notifications() {
+        let notification = |rule_id: &str| Notification {
+            event: EventType::Put,
+            sink: "events".parse().unwrap(),
+            rule_id: rule_id.to_owned(),
+            bucket_owner: String::new(),
+            cause: Cause::default(),
+        };
+        let mut notifications = vec![
+            (0, notification("a")),
+            (1, notification("b")),
+            (2, notification("c")),
+        ];
+        redact_notifications(&mut notifications, &[0, 2], true);
+        assert_eq!(
+            notifications,
+            [(0, notification(DELIVERED_RULE_ID)), (1, notification("b"))]
+        );
     }
 }

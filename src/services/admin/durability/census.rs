@@ -54,10 +54,10 @@ async fn query<T, F: Future<Output = Option<T>>>(
         .collect()
 }
 
-/// Describes replicas that no leader has confirmed as current. Any minority of the `voters` may be
-/// missing committed entries.
-fn unconfirmed_replicas(nodes: Vec<NodeId>, voters: usize) -> Holders {
-    let needed = voters.div_ceil(2).min(nodes.len()).max(1);
+/// Describes replicas that no leader has confirmed as current. After a rollback, any one of them can
+/// have the only copy of committed entries.
+fn unconfirmed_replicas(nodes: Vec<NodeId>) -> Holders {
+    let needed = nodes.len().max(1);
     Holders { nodes, needed }
 }
 
@@ -238,9 +238,7 @@ impl<'a> Census<'a> {
                 self.roster
                     .nodes_where(|_, replicas| replicas.current.contains(partition))
             };
-            let unconfirmed = voting
-                .is_empty()
-                .then(|| unconfirmed_replicas(holders.clone(), voters.len()));
+            let unconfirmed = voting.is_empty().then(|| unconfirmed_replicas(holders.clone()));
             let unmerged = self.unmerged_replicas(partition).filter(|_| !voting.is_empty());
             let mut data = Redundancy {
                 subject: Subject::Rows,
@@ -532,10 +530,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_without_a_leader_must_intersect_every_quorum() {
-        for (responding, voters, needed) in [(3, 3, 2), (2, 3, 2), (1, 3, 1), (2, 2, 1), (5, 5, 3)] {
+    fn replicas_without_a_leader_tolerate_no_failure() {
+        for (responding, needed) in [(0, 1), (1, 1), (3, 3), (5, 5)] {
             let nodes = (0..responding).map(|number| format!("n{number}").parse().unwrap());
-            assert_eq!(unconfirmed_replicas(nodes.collect(), voters).needed, needed);
+            assert_eq!(unconfirmed_replicas(nodes.collect()).needed, needed);
         }
     }
 }

@@ -147,6 +147,16 @@ fn biased_params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         }
         Mutation::StalePrecondition => batch_conditional_writes(&mut params),
         Mutation::SkipBarrier => crash_busy_leaders(&mut params),
+        Mutation::AppendBeforeSync => {
+            crash_busy_leaders(&mut params);
+            params.faults.crash = 10;
+        }
+        Mutation::RespondBeforeMajority => read_from_nearby_majority(&mut params),
+        // The expiry check skews the clocks itself, after the workload has ended.
+        Mutation::TrustLocalClock => {
+            params.regions = 3;
+            params.duration = Duration::from_secs(1);
+        }
         Mutation::TokenFromTable => read_and_roam(&mut params),
         // Rows are only merged by a resync, which requires truncated logs.
         Mutation::JoinRemoved | Mutation::JoinUnseen | Mutation::VectorBeforeRows => {
@@ -308,6 +318,23 @@ fn crash_busy_leaders(params: &mut RunParams) {
     params.partitions = 1;
     params.faults.crash = 4;
     params.faults.restart = 2;
+}
+
+/// Varies the latencies, so that two regions complete a read before a distant write reaches them.
+fn read_from_nearby_majority(params: &mut RunParams) {
+    params.regions = 3;
+    params.delay_ms = (5, 300);
+    params.loss_permille = 100;
+    params.faults = Faults::default();
+    params.workload = Workload {
+        clients: 12,
+        keys: 2,
+        think_time: Duration::from_millis(50),
+        majority_percent: 100,
+        reads_percent: 80,
+        tokens: false,
+        ..registers_only(&params.workload)
+    };
 }
 
 /// Makes clients read recent writes and then move to a region that has not received them.

@@ -12,7 +12,7 @@ use crate::campaigns::splits::Case;
 use crate::campaigns::splits::faults::{AimedFault, LeaderFault};
 use crate::campaigns::{departures, locks, lost_quorum, packs, regions, tickets, upgrades};
 use crate::runner::campaign::{Campaign, on_all_cores, run_and_trace_failure, show_failure};
-use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, RunParams};
+use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, RunParams};
 use crate::runner::run::run;
 use crate::runner::scenarios::{outage_beyond_retention, with_stray_rows};
 use crate::swarm::{Plan, mutations};
@@ -160,10 +160,7 @@ fn biased_params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         Mutation::TokenFromTable => read_and_roam(&mut params),
         // Rows are only merged by a resync, which requires truncated logs.
         Mutation::JoinRemoved | Mutation::JoinUnseen | Mutation::VectorBeforeRows => {
-            params = outage_beyond_retention(seed);
-            // Produce additions and removals while the other region is unreachable.
-            params.workload.sets = 20;
-            params.workload.deletes_percent = 30;
+            params = outage_with_small_logs(seed);
         }
         Mutation::StabilityFromReports
         | Mutation::StabilityWithoutUnreachable
@@ -226,6 +223,28 @@ fn split_case(bug: Mutation) -> Option<Case> {
         Mutation::SnapshotSkipsPartition => Case::at(WritePoint::Install, Effect::CrashAfter),
         _ => return None,
     })
+}
+
+/// Adds and removes data while a region is unreachable, until the logs are truncated.
+fn outage_with_small_logs(seed: u64) -> RunParams {
+    let duration = Duration::from_secs(60);
+    let mut params = RunParams {
+        tick: Duration::from_millis(50),
+        heartbeat_ms: 200,
+        retention_bytes: 1 << 20,
+        isolation: Some(Isolation {
+            region: 1,
+            from: Duration::from_secs(15),
+            until: duration,
+        }),
+        duration,
+        ..outage_beyond_retention(seed)
+    };
+    params.workload.value_bytes = 50_000;
+    params.workload.think_time = Duration::from_millis(400);
+    params.workload.sets = 20;
+    params.workload.deletes_percent = 30;
+    params
 }
 
 /// Makes partitions lag behind their group's log, and crashes nodes in that state.
@@ -320,18 +339,24 @@ fn crash_busy_leaders(params: &mut RunParams) {
     params.faults.restart = 2;
 }
 
-/// Varies the latencies, so that two regions complete a read before a distant write reaches them.
+/// Lets two regions complete reads before the writes of a distant or isolated region reach them.
 fn read_from_nearby_majority(params: &mut RunParams) {
     params.regions = 3;
-    params.delay_ms = (5, 300);
-    params.loss_permille = 100;
+    params.delay_ms = (5, 180);
+    params.loss_permille = 10;
+    params.duration = Duration::from_secs(10);
+    params.isolation = Some(Isolation {
+        region: 1,
+        from: Duration::from_secs(6),
+        until: params.duration,
+    });
     params.faults = Faults::default();
     params.workload = Workload {
-        clients: 12,
-        keys: 2,
-        think_time: Duration::from_millis(50),
+        clients: 24,
+        keys: 10,
+        think_time: Duration::from_millis(20),
         majority_percent: 100,
-        reads_percent: 80,
+        reads_percent: 65,
         tokens: false,
         ..registers_only(&params.workload)
     };

@@ -197,6 +197,9 @@ pub const DEFAULT_REPLICAS: usize = 3;
 /// Maximum number of regions in runs with multi-node regions.
 const MULTI_NODE_REGIONS_MAX: u64 = 3;
 
+/// The smallest `log_retention_bytes` that a configuration file accepts.
+const RETENTION_BYTES_MIN: u64 = 64 << 20;
+
 const REGION_NAMES: [&str; 5] = ["ap", "eu", "sa", "us", "za"];
 
 impl RunParams {
@@ -219,7 +222,7 @@ impl RunParams {
             lanes: rng.between(1, 4),
             batch_changes: *rng.pick(&[1, 10, 100]),
             batch_delay_ms: *rng.pick(&[1, 10, 50]),
-            retention_bytes: 64 << 20,
+            retention_bytes: RETENTION_BYTES_MIN,
             raft_entries_retained: limits::RAFT_ENTRIES_RETAINED,
             delay_ms: (min_delay_ms, min_delay_ms + rng.between(0, 120)),
             jitter_ms: *rng.pick(&[0, 2, 30]),
@@ -355,7 +358,11 @@ impl RunParams {
         settings.set("replication", "batch_changes", self.batch_changes);
         settings.set("replication", "batch_delay_ms", self.batch_delay_ms);
         settings.set("replication", "heartbeat_interval_ms", self.heartbeat_ms);
-        settings.set("replication", "log_retention_bytes", self.retention_bytes);
+        settings.set(
+            "replication",
+            "log_retention_bytes",
+            self.retention_bytes.max(RETENTION_BYTES_MIN),
+        );
         settings.set("health", "quorum_lost_ms", QUORUM_LOST_MS);
         settings.set("storage", "scrub_interval_ms", self.scrub_interval.as_millis());
         let purge_interval_ms = *Rng::new(self.seed, "purge interval").pick(&[200, 1000, 3000]);
@@ -403,6 +410,9 @@ impl RunParams {
         }
         let parsed = ClusterConfig::parse("simulated", &text);
         let mut cluster = parsed.expect("the generated configuration is valid");
+        if self.retention_bytes < RETENTION_BYTES_MIN {
+            cluster.replication.log_retention_bytes = self.retention_bytes;
+        }
         if !self.has_feeds {
             cluster.replication.feed_retention = Duration::ZERO;
         }

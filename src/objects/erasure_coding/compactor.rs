@@ -8,8 +8,8 @@ use std::time::Duration;
 use atoll_core::inject_bug;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{
-    Amount, ChunkId, ChunkOwner, Pack, PackChange, PackId, PackState, Reclaimable, Remainder, StorageReport,
-    Tier, TierUsage, UnknownKind, is_low_on_space,
+    Amount, ChunkId, ChunkOwner, DiskState, Pack, PackChange, PackId, PackState, Reclaimable, Remainder,
+    StorageReport, Tier, TierUsage, UnknownKind, is_low_on_space,
 };
 use atoll_core::model::services::ownership::Tenure;
 use atoll_core::model::time::WallTime;
@@ -457,6 +457,19 @@ impl Compactor {
         result?;
         scan.has_worked |= has_written;
         Ok(scan.next(region.options.pack_interval, scan_started))
+    }
+
+    /// Returns the path of an unreadable object disk of this node, if there is one.
+    #[must_use]
+    pub fn failed_disk(&self) -> Option<String> {
+        let disks = self.region.shards.disks();
+        let failed = disks.into_iter().find(|disk| disk.state == DiskState::Failed);
+        failed.map(|disk| disk.path)
+    }
+
+    /// Indexes the replicas on a disk that has returned, without waiting for the periodic check.
+    pub async fn rescan_disks(&self) -> Result<(), Failure> {
+        super::scrubber::reconcile_chunks(&self.region).await.map(drop)
     }
 
     /// Rewrites or deletes the packs that contain unreferenced chunks of `owners`. Nothing remains

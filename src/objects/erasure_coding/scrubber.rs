@@ -101,20 +101,21 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
     let unusable = unusable_disks(&disks);
     region.conditions.set("disks/failed", unusable.clone());
     // Draining fails if the other disks are full, which must not hide the conditions.
-    loop {
-        let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
-        if changes.has_lost_chunks {
-            region.conditions.losses.record();
-            region.chunks.new_references.request_rescan();
-        }
-        if !changes.is_moving {
-            break;
-        }
-    }
+    while reconcile_chunks(&region).await? {}
     match unusable {
         Some(condition) => Err(condition.remedy.into()),
         None => Ok(()),
     }
+}
+
+/// Locates the replicas on the current disks, and returns whether a drain has more replicas to move.
+pub(super) async fn reconcile_chunks(region: &PackRegion) -> Result<bool, Failure> {
+    let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
+    if changes.has_lost_chunks {
+        region.conditions.losses.record();
+        region.chunks.new_references.request_rescan();
+    }
+    Ok(changes.is_moving)
 }
 
 /// Returns a warning about the failed and read-only disks. Only the remedy has their paths, because

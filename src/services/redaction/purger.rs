@@ -104,11 +104,25 @@ struct Round {
     owners: Option<Arc<BTreeSet<ChunkOwner>>>,
     /// The object data that the latest attempt left.
     remainder: Remainder,
+    /// Path of an object disk that the latest attempt could not read.
+    failed_disk: Option<String>,
     /// Whether the files have been compacted, although unknown data remains.
     is_compacted: bool,
     /// The next check of the unknown data. Purging the quarantine makes the check due.
     recheck_at: Uptime,
     recheck_interval: Duration,
+}
+
+impl Round {
+    /// Returns the reason why erased object data may remain after the latest attempt.
+    fn blocker(&self) -> Blocker {
+        if let Some(path) = &self.failed_disk {
+            return Some(format!(
+                "waiting for the failed disk {path}: mount it again, or replace and destroy it"
+            ));
+        }
+        (self.remainder != Remainder::Nothing).then(|| waiting_detail(&self.remainder))
+    }
 }
 
 /// Purges deleted values from one node.
@@ -171,15 +185,14 @@ impl ErasurePurger {
             self.report(erasure, stage, &blocker).await?;
             return Ok(false);
         }
-        if round.remainder == Remainder::Nothing || !round.is_compacted {
+        let Some(blocker) = round.blocker().filter(|_| round.is_compacted) else {
             self.report(erasure, stage, "compacting the files").await?;
             return Ok(true);
-        }
+        };
         round.owners = None;
         round.recheck_interval = RECHECK_INTERVAL_MAX.min(round.recheck_interval + super::POLL_INTERVAL);
         round.recheck_at = started.plus(round.recheck_interval);
-        self.report(erasure, stage, &waiting_detail(&round.remainder))
-            .await?;
+        self.report(erasure, stage, &blocker).await?;
         Ok(false)
     }
 
@@ -190,6 +203,14 @@ impl ErasurePurger {
         round: &mut Round,
     ) -> Result<Blocker, Failure> {
         inject_bug!(ErasureSkipsChunks, return Ok(None));
+        let failed_disk = self.compactor.failed_disk();
+        if failed_disk != round.failed_disk {
+            // A disk that returns can have data that the earlier listings omit.
+            self.compactor.rescan_disks().await?;
+            round.chunks = None;
+            round.packs = None;
+            round.failed_disk = failed_disk;
+        }
         self.chunks.sweeps.add_erased(owners);
         round.owners = Some(Arc::clone(owners));
         let replicas = Box::pin(self.sweeper.remove_unreferenced(owners, &mut round.chunks)).await?;
@@ -552,7 +573,7 @@ impl Worker for PurgeWorker {
         for &erasure in &ready {
             if let Some(round) = self.rounds.get_mut(&(erasure.id, Stage::Cleared)) {
                 round.is_compacted = true;
-                finished.extend((round.remainder == Remainder::Nothing).then_some(erasure));
+                finished.extend(round.blocker().is_none().then_some(erasure));
             }
         }
         let compacted = purger.compact(&ready, &finished).await;

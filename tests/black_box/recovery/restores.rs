@@ -20,6 +20,15 @@ fn run(cluster: &Cluster, node: &Region, line: &str) -> CommandOutput {
     tokio::task::block_in_place(|| command_output(&command.output().unwrap()))
 }
 
+/// Repeats a command in the first region until its output contains `expected`.
+async fn wait_for_output(cluster: &Cluster, line: &str, expected: &str) {
+    wait_until(line, async || {
+        let output = run(cluster, cluster.us(), line).stdout;
+        check(output.contains(expected), output)
+    })
+    .await;
+}
+
 /// Starts single-node regions with S3, `auth.key` and encrypted backups, given as names and options.
 async fn start(regions: usize, backups: &[(&str, &str)]) -> Cluster {
     let cluster = Cluster::builder()
@@ -164,26 +173,58 @@ async fn restore_and_status_report_the_failure_of_the_only_disk() {
     ] {
         run(&cluster, us, line).expect(0);
     }
-    let wait_for_output = async |line: &str, expected: &str| {
-        wait_until(line, async || {
-            let output = run(&cluster, us, line).stdout;
-            check(output.contains(expected), output)
-        })
-        .await;
-    };
     let disk = us.data().join("only");
     fs::rename(&disk, cluster.dir().join("unmounted")).unwrap();
     fs::create_dir(&disk).unwrap();
-    wait_for_output("status", "only is unusable").await;
+    wait_for_output(&cluster, "status", "only is unusable").await;
 
     let started = std::time::Instant::now();
     run(&cluster, us, "backup restore --lost --no-wait").expect(0);
-    wait_for_output("backup jobs", "atoll storage status").await;
+    wait_for_output(&cluster, "backup jobs", "atoll storage status").await;
     assert!(started.elapsed().as_secs() < 20, "the cause was reported late");
 
     run(&cluster, us, &format!("storage adopt {}", disk.display())).expect(0);
     run(&cluster, us, "backup restore --lost").expect(0);
     assert!(run(&cluster, us, "object get data/k -").expect(0).stdout == object());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for several periodic disk checks"]
+async fn erasure_waits_for_a_failed_disk() {
+    const SECRET: &str = "erase-this-marker";
+    let cluster = start(1, &[]).await;
+    let us = cluster.us();
+    us.edit_config(|text| text.replace("\nquic = ", "\ndisks = [{ path = 'only' }]\nquic = "));
+    // Random bytes keep the marker from being compressed.
+    let mut content = vec![0; 100_000];
+    blake3::Hasher::new().finalize_xof().fill(&mut content);
+    content.extend(SECRET.bytes());
+    fs::write(cluster.dir().join("secret"), content).unwrap();
+    for line in ["config reload", "bucket create data", "object put secret data/k"] {
+        run(&cluster, us, line).expect(0);
+    }
+    let disk = us.data().join("only");
+    let has_secret = || {
+        let mut search = std::process::Command::new("grep");
+        search
+            .args(["-rq", SECRET])
+            .arg(&disk)
+            .status()
+            .unwrap()
+            .success()
+    };
+    assert!(has_secret());
+    let unmounted = cluster.dir().join("unmounted");
+    fs::rename(&disk, &unmounted).unwrap();
+    fs::create_dir(&disk).unwrap();
+    wait_for_output(&cluster, "status", "only is unusable").await;
+
+    run(&cluster, us, "erase key data k --yes --no-wait").expect(0);
+    wait_for_output(&cluster, "erase list --json", "waiting for the failed disk").await;
+    fs::remove_dir_all(&disk).unwrap();
+    fs::rename(&unmounted, &disk).unwrap();
+    wait_for_output(&cluster, "erase list", "  complete  ").await;
+    assert!(!has_secret());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -140,7 +140,7 @@ fn biased_params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         ..RunParams::draw_with_nodes(seed, nodes)
     };
     match bug {
-        Mutation::HandOverWithoutDrain => move_homes(&mut params),
+        Mutation::StartUnprepared | Mutation::HandOverWithoutDrain => move_homes(&mut params),
         Mutation::SkipWriteQuorum => {
             params.workload.keys = 2;
             params.workload.majority_percent = 100;

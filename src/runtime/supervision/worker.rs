@@ -17,6 +17,10 @@ use crate::supervision::status::ActivityState;
 const DELAY_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Delay after an external failure, up to the interval. Lets an hourly job resume after an election.
 const EXTERNAL_RETRY: Backoff = Backoff::new(Duration::from_secs(2), DELAY_MAX);
+/// Limit on [`EXTERNAL_RETRY`] for short runs, so that a node recovers soon after an outage.
+const EXTERNAL_RETRY_MAX: Duration = Duration::from_secs(60);
+/// Raises the limit for long runs, so that a permanent failure does not cause continuous scans.
+const EXTERNAL_RETRY_THROTTLE: Throttle = Throttle::new(10);
 /// Maximum pause between two steps of a run. A longer step has been prolonged by an outage.
 const STEP_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Pause between two runs that is permitted however short the previous pause was.
@@ -164,9 +168,11 @@ impl Schedule {
                 errors.saturating_add(1)
             };
             due = match result {
-                Err(failure) if failure.is::<External>() => self
-                    .next_due(due, started)
-                    .min(after(EXTERNAL_RETRY.delay(errors))),
+                Err(failure) if failure.is::<External>() => {
+                    let limit = EXTERNAL_RETRY_THROTTLE.delay(started).max(EXTERNAL_RETRY_MAX);
+                    let delay = EXTERNAL_RETRY.delay(errors).min(limit);
+                    self.next_due(due, started).min(after(delay))
+                }
                 Ok(Next::Scheduled) | Err(_) => self.next_due(due, started),
                 Ok(Next::After(delay)) => after(delay),
                 Ok(Next::Throttled(delay)) => {

@@ -82,10 +82,11 @@ async fn runs_follow_schedule() {
 
 #[tokio::test(start_paused = true)]
 async fn external_failure_is_retried_before_a_long_interval_ends() {
-    let schedule = Schedule::every(ms(60_000)).first_after(ms(0));
+    let schedule = Schedule::every(ms(3_600_000)).first_after(ms(0));
     let (_root, worker) = start(schedule, 10, |_| Err(external("no quorum")));
-    advance(7000).await;
-    assert_eq!(worker.events.times("run"), [0, 2010, 6020]);
+    advance(200_000).await;
+    let expected = [0, 2010, 6020, 14_030, 30_040, 62_050, 122_060, 182_070];
+    assert_eq!(worker.events.times("run"), expected);
 }
 
 #[tokio::test(start_paused = true)]

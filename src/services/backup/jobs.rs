@@ -11,6 +11,7 @@ use atoll_coordinator::IamRecords;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{BackupName, RegionId};
 use atoll_core::model::services::Checkpoint;
+use atoll_core::model::services::backup::BatchId;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::{Clock as _, Entropy};
 use serde::{Deserialize, Serialize};
@@ -26,8 +27,10 @@ use crate::jobs::{
 /// The data that failed restores are missing, by job and page.
 const MISSING_DATA: SystemTable<(JobId, u64), Vec<String>> =
     SystemTable::new("backup-job:missing:", |(id, page)| format!("{id}:{page}"));
+/// A restore point, and the last snapshot or log batch at the time of its selection.
+type PinnedPoint = (Checkpoint, Option<BatchId>);
 /// The restore point that the first attempt of a restore has selected.
-const RESTORE_POINTS: SystemTable<JobId, Checkpoint> =
+const RESTORE_POINTS: SystemTable<JobId, PinnedPoint> =
     SystemTable::new("backup-job:point:", JobId::to_string);
 /// Number of entries in one record of a restore's missing data. An entry has up to about 2 KiB.
 const MISSING_PAGE_ENTRIES: usize = 200;
@@ -161,8 +164,8 @@ impl Jobs {
     pub(super) async fn pin_restore_point(
         &self,
         id: JobId,
-        newest: Checkpoint,
-    ) -> Result<Checkpoint, RequestError> {
+        newest: PinnedPoint,
+    ) -> Result<PinnedPoint, RequestError> {
         self.log.catch_up_with_system_records().await?;
         if let Some(pinned) = RESTORE_POINTS.get(self.log.local_store(), &id)? {
             return Ok(pinned);

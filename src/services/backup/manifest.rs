@@ -82,7 +82,7 @@ pub struct Header {
 pub type Root = (Header, Vec<BatchId>, Vec<BackupBatch>);
 
 /// The committed state of a backup.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Manifest {
     pub header: Header,
     /// All batches, oldest first.

@@ -166,7 +166,7 @@ impl<'a> Restore<'a> {
         };
         let image = Image::build(
             target,
-            manifest,
+            &cut.limit(manifest),
             cut.at,
             contents,
             backups.scratch_space(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_core::inject_bug;
 use atoll_core::model::services::Checkpoint;
+use atoll_core::model::services::backup::{BatchId, BatchKind};
 use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::format_wall_time;
 use atoll_runtime::wait::RetryPolicy;
@@ -32,6 +33,23 @@ pub(super) struct Cut {
     pub(super) archived: Hlc,
     /// Completes the phrase "the state at".
     pub(super) description: String,
+    /// The last batch to read rows from. Later batches can have delayed writes that precede `at`.
+    last_batch: Option<BatchId>,
+}
+
+impl Cut {
+    /// Returns the manifest without the batches that were archived after the job's first attempt.
+    pub(super) fn limit(&self, manifest: &Manifest) -> Manifest {
+        let mut limited = manifest.clone();
+        let last = limited
+            .batches
+            .iter()
+            .position(|batch| Some(batch.id) == self.last_batch);
+        if let Some(last) = last {
+            limited.batches.truncate(last + 1);
+        }
+        limited
+    }
 }
 
 /// Returns the manifest and the cut. If this cluster writes the backup, first waits for a recent
@@ -63,12 +81,18 @@ pub(super) async fn find_restore_point(
         manifest = Manifest::load(target).await?;
     }
     let (mut at, mut time) = cut_for(&manifest, point).ok_or_else(|| not_restorable(&manifest))?;
+    let mut last_batch = None;
     // A later attempt may not replace the rows of the first attempt, so it needs the same cut.
     if point == RestorePoint::Newest && !request.may_replace_rows() && !request.is_dry_run {
-        let newest = Checkpoint { time, latest: at };
-        let pinned = Box::pin(backups.jobs.pin_restore_point(job.id, newest)).await?;
+        let last = manifest
+            .batches
+            .iter()
+            .rfind(|batch| batch.kind != BatchKind::Chunks);
+        let newest = (Checkpoint { time, latest: at }, last.map(|batch| batch.id));
+        let (pinned, pinned_batch) = Box::pin(backups.jobs.pin_restore_point(job.id, newest)).await?;
         at = pinned.latest;
         time = pinned.time;
+        last_batch = pinned_batch;
     }
     let mut description = format_wall_time(time);
     if at == END {
@@ -97,6 +121,7 @@ pub(super) async fn find_restore_point(
         at,
         archived: Hlc::from_wall(archived),
         description,
+        last_batch,
     };
     Ok((manifest, cut))
 }

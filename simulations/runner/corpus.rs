@@ -230,6 +230,7 @@ fn outage_with_small_logs(seed: u64) -> RunParams {
     let duration = Duration::from_secs(60);
     let mut params = RunParams {
         tick: Duration::from_millis(50),
+        delay_ms: (50, 100),
         heartbeat_ms: 200,
         retention_bytes: 1 << 20,
         isolation: Some(Isolation {

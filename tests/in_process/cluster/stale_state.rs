@@ -538,6 +538,12 @@ async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable()
 #[tokio::test(start_paused = true)]
 async fn node_without_a_quorum_returns_settings_only_to_eventual_reads() {
     let mut cluster = TestCluster::builder().region("us", 3).start().await;
+    // A region that has never finished its bootstrap serves no reads at all.
+    cluster
+        .node("us-1")
+        .api("GET /v1/data/shop", &[], "")
+        .await
+        .expect(200);
     cluster.stop_node("us-2").await;
     cluster.stop_node("us-3").await;
     // Outlasts the leader's lease.

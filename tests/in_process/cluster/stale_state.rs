@@ -535,7 +535,7 @@ async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable()
     cluster.stop().await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn node_without_a_quorum_returns_settings_only_to_eventual_reads() {
     let mut cluster = TestCluster::builder().region("us", 3).start().await;
     // A region that has never finished its bootstrap serves no reads at all.

@@ -270,6 +270,7 @@ impl EngineState {
             nodes: Arc::clone(&nodes),
             groups: Arc::clone(&groups),
             partitions: Arc::clone(&partitions),
+            local_replica: Arc::clone(&local_replica),
             monitor: Arc::new(HealthMonitor::new(parts.health, started_at)),
             conditions: Arc::default(),
             durability: DurabilityCache::new(),

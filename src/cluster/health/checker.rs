@@ -24,7 +24,8 @@ use crate::health::status::StatusReporter;
 use crate::state::link::QUARANTINE;
 use crate::state::peer_region::PeerRegion;
 use crate::state::{
-    Counterparts, GroupTable, NodeIdentity, NodeTable, PartitionTable, PeerRegions, SuspectedFailures,
+    Counterparts, GroupTable, LocalReplica, NodeIdentity, NodeTable, PartitionTable, PeerRegions,
+    SuspectedFailures,
 };
 
 /// Text that follows the name of a failing worker in a health reason.
@@ -44,6 +45,7 @@ pub struct HealthChecker {
     pub nodes: Arc<NodeTable>,
     pub groups: Arc<GroupTable>,
     pub partitions: Arc<PartitionTable>,
+    pub(crate) local_replica: Arc<LocalReplica>,
     pub scrub: Arc<ScrubState>,
     pub conditions: Arc<Conditions>,
     pub durability: DurabilityCache,
@@ -274,7 +276,7 @@ impl HealthChecker {
     fn resync_status(&self, now: Tick) -> Option<String> {
         let epoch = self.peers.current();
         let progress = self.resync_progress.lock().describe(now);
-        let progress = progress.or_else(|| self.startup_status().map(str::to_owned));
+        let progress = progress.or_else(|| self.startup_status(now).map(str::to_owned));
         match (epoch.join_status(self.identity.region), progress) {
             (Some(status), Some(progress)) if epoch.local_state.is_some() => {
                 Some(format!("{status}: {progress}"))
@@ -285,7 +287,7 @@ impl HealthChecker {
 
     /// Describes the startup step that requests are waiting for. Uses the same state as the request
     /// path, because the resync worker publishes its progress only periodically.
-    fn startup_status(&self) -> Option<&'static str> {
+    fn startup_status(&self, now: Tick) -> Option<&'static str> {
         if !self.groups.has_current_configurations() {
             return Some("this node has not caught up with its region since it started");
         }
@@ -293,8 +295,21 @@ impl HealthChecker {
         if !is_resynced {
             return Some("some partitions need a resync from other regions");
         }
+        if self.awaits_rollback_check(now) {
+            return Some("this region is checking for writes that it may have lost in a restart");
+        }
         let is_activating = self.peers.levels.expects_activation();
         is_activating.then_some("this node is activating the feature level of its cluster")
+    }
+
+    /// Returns whether readiness waits for the check for lost writes.
+    fn awaits_rollback_check(&self, now: Tick) -> bool {
+        let replica = &self.local_replica;
+        let is_verified =
+            |id| self.groups.leader(id).is_some() && replica.unverified_incarnation(id).is_none();
+        let are_all_verified = || self.partitions.ids().all(is_verified);
+        let is_alone = self.groups.is_single_node() && self.peers.voters().is_empty();
+        !is_alone && replica.continuity.delays_readiness(now, are_all_verified)
     }
 
     /// Returns the local failures that keep this node from serving all requests.

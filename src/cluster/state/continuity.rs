@@ -3,10 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use atoll_core::model::ids::{Incarnation, PartitionId};
+use atoll_core::model::time::Tick;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+
+/// Maximum time for which the check for lost writes delays readiness. A check that takes longer is
+/// usually waiting for an unreachable node or region, and most requests do not need its result.
+const READINESS_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// Tracks whether a rollback of one engine's store has been ruled out. Lives as long as the store
 /// is open, because a disk cannot be restored during a configuration reload.
@@ -19,6 +25,8 @@ pub struct Continuity {
     verified: RwLock<BTreeMap<PartitionId, Incarnation>>,
     /// The incarnation in which this node last fetched the votes of other regions.
     votes_recovered_in: RwLock<Option<Incarnation>>,
+    /// The time from which the node may be ready without a verification.
+    readiness_deadline: Mutex<Option<Tick>>,
     changed: ChangeNotifier,
 }
 
@@ -74,6 +82,17 @@ impl Continuity {
         self.changed.notify();
     }
 
+    /// Returns whether a restarted node must still fail its readiness probe. Otherwise, the next
+    /// step of a maintenance could stop a region that the check needs. Once `false`, stays `false`.
+    pub(crate) fn delays_readiness(&self, now: Tick, is_verified: impl FnOnce() -> bool) -> bool {
+        let mut deadline = self.readiness_deadline.lock();
+        let deadline = deadline.get_or_insert(now.plus(READINESS_DELAY_MAX));
+        if now < *deadline && (self.is_intact() || is_verified()) {
+            *deadline = Tick::default();
+        }
+        now < *deadline
+    }
+
     pub fn has_recovered_votes(&self, incarnation: Incarnation) -> bool {
         *self.votes_recovered_in.read() == Some(incarnation)
     }
@@ -84,5 +103,26 @@ impl Continuity {
 
     pub fn verified(&self) -> BTreeMap<PartitionId, Incarnation> {
         self.verified.read().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn readiness_waits_once_and_briefly_for_the_verification() {
+        let at = Tick::from_millis;
+        let blocked = Continuity::default();
+        assert!(blocked.delays_readiness(at(1000), || false));
+        assert!(blocked.delays_readiness(at(3999), || false));
+        assert!(!blocked.delays_readiness(at(4000), || false));
+
+        let verified = Continuity::default();
+        assert!(verified.delays_readiness(at(1000), || false));
+        assert!(!verified.delays_readiness(at(1100), || true));
+        assert!(!verified.delays_readiness(at(1200), || false));
+
+        assert!(!Continuity::new_store().delays_readiness(at(1000), || false));
     }
 }

@@ -8,11 +8,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
+    KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, date_time_ymd,
 };
+use ring::rand::{SecureRandom as _, SystemRandom};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
-use super::identity::{ca_cluster, ca_common_name, validity_of};
+use super::identity::{ONLINE_UNIT, ca_cluster, ca_common_name, validity_of};
 use super::{CertificateError, NodeName};
 
 /// How far certificates are backdated, so that peers with a slow clock accept them.
@@ -23,6 +24,11 @@ const VALID_DAYS_MAX: u32 = 36_500;
 
 /// Common name of the HTTPS certificate. Clients check only the subject alternative names.
 const HTTPS_COMMON_NAME: &str = "Atoll HTTPS";
+
+/// The start of 2020 in Unix time. An earlier clock has not been set.
+const ONLINE_CA_FROM: Duration = Duration::from_secs(1_577_836_800);
+/// The start of 9999, the last year that X.509 can express, in Unix time.
+const ONLINE_CA_UNTIL: Duration = Duration::from_secs(253_370_764_800);
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -60,7 +66,24 @@ pub struct PemPair {
 
 /// Creates a self-signed CA certificate and key for a cluster.
 pub fn create_ca(cluster: ClusterName, validity: Validity) -> Result<PemPair, CertificateError> {
+    self_sign(params(&ca_common_name(cluster), validity), validity)
+}
+
+/// Creates a CA whose certificates the nodes renew automatically. The CA does not expire, because
+/// every client would need a new copy, and its validity does not depend on the local clock.
+pub fn create_online_ca(cluster: ClusterName) -> Result<PemPair, CertificateError> {
+    let validity = Validity {
+        from: UNIX_EPOCH + ONLINE_CA_FROM,
+        until: UNIX_EPOCH + ONLINE_CA_UNTIL,
+    };
     let mut params = params(&ca_common_name(cluster), validity);
+    params
+        .distinguished_name
+        .push(DnType::OrganizationalUnitName, ONLINE_UNIT);
+    self_sign(params, validity)
+}
+
+fn self_sign(mut params: CertificateParams, validity: Validity) -> Result<PemPair, CertificateError> {
     // Path length 0: the CA signs only leaf certificates.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -115,6 +138,19 @@ impl CertificateAuthority {
         node: NodeId,
         validity: Validity,
     ) -> Result<PemPair, CertificateError> {
+        let key = KeyPair::generate()?;
+        let certificate = self.sign_node(region, node, &key, validity)?;
+        Ok(self.pair(certificate, &key, validity))
+    }
+
+    /// Issues a node certificate for an existing public key, in PEM format.
+    pub(super) fn sign_node(
+        &self,
+        region: RegionId,
+        node: NodeId,
+        key: &impl PublicKeyData,
+        validity: Validity,
+    ) -> Result<String, CertificateError> {
         let name = NodeName {
             cluster: self.cluster,
             region,
@@ -128,26 +164,47 @@ impl CertificateAuthority {
         ];
         // Use only the node ID, because the full name may exceed the 64-byte limit for common
         // names.
-        self.sign(node.as_str(), names, usages, validity)
+        self.sign(node.as_str(), names, usages, key, validity)
     }
 
     /// Issues the HTTPS certificate for the given host names and IP addresses. It contains no node
     /// identity and is not valid for client authentication, so it cannot be used to impersonate a
     /// node.
     pub fn issue_https(&self, hosts: &[String], validity: Validity) -> Result<PemPair, CertificateError> {
-        let names: Result<_, _> = hosts.iter().map(|name| host_san(name)).collect();
-        let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        self.sign(HTTPS_COMMON_NAME, names?, usages, validity)
+        let key = KeyPair::generate()?;
+        let certificate = self.sign_https(hosts, &key, validity)?;
+        Ok(self.pair(certificate, &key, validity))
     }
 
-    /// Generates a key and signs a certificate that expires no later than the CA.
+    /// Issues an HTTPS certificate for an existing public key, in PEM format.
+    pub(super) fn sign_https(
+        &self,
+        hosts: &[String],
+        key: &impl PublicKeyData,
+        validity: Validity,
+    ) -> Result<String, CertificateError> {
+        let names: Result<_, _> = hosts.iter().map(|name| host_san(name)).collect();
+        let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        self.sign(HTTPS_COMMON_NAME, names?, usages, key, validity)
+    }
+
+    fn pair(&self, certificate: String, key: &KeyPair, validity: Validity) -> PemPair {
+        PemPair {
+            certificate,
+            key: key.serialize_pem(),
+            expires: validity.until.min(self.expires),
+        }
+    }
+
+    /// Signs a certificate that expires no later than the CA.
     fn sign(
         &self,
         common_name: &str,
         names: Vec<SanType>,
         usages: Vec<ExtendedKeyUsagePurpose>,
+        key: &impl PublicKeyData,
         validity: Validity,
-    ) -> Result<PemPair, CertificateError> {
+    ) -> Result<String, CertificateError> {
         let validity = Validity {
             until: validity.until.min(self.expires),
             ..validity
@@ -158,19 +215,20 @@ impl CertificateAuthority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
-        let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok(PemPair {
-            certificate: certificate.pem(),
-            key: key.serialize_pem(),
-            expires: validity.until,
-        })
+        // The default is derived from the public key, which a renewal keeps. Firefox rejects a
+        // certificate whose serial number was used before.
+        let mut serial = [0_u8; 16];
+        SystemRandom::new()
+            .fill(&mut serial)
+            .map_err(|_| rcgen::Error::RingUnspecified)?;
+        params.serial_number = Some(SerialNumber::from_slice(&serial));
+        Ok(params.signed_by(key, &self.issuer)?.pem())
     }
 }
 
 /// Converts a host name or IP address to a subject alternative name. A leading `*.` wildcard is
 /// allowed.
-fn host_san(name: &str) -> Result<SanType, CertificateError> {
+pub(super) fn host_san(name: &str) -> Result<SanType, CertificateError> {
     if let Ok(address) = name.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(address));
     }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use atoll_core::model::ids::{ClusterName, NameError};
+use atoll_core::model::ids::{ClusterName, NameError, NodeId};
 
 /// An error creating, reading, writing or validating a certificate or key. The `subject` fields
 /// identify the certificate, either by its path or as `the peer's certificate`.
@@ -112,6 +112,22 @@ pub enum CertificateError {
         authority: PathBuf,
         command: String,
     },
+    #[error("automatic renewal changes the fingerprint of a certificate: revoke the node by name")]
+    FingerprintChanges,
+    #[error("ATOLL_CERTIFICATE_LIFETIME is {value:?}: use a duration from 30s to 365d")]
+    Lifetime { value: String },
+    #[error(
+        "the certificate of {node} was revoked and cannot be renewed: issue a new certificate \
+         with `atoll certs issue --force` only if the machine is trusted"
+    )]
+    RenewalRevoked { node: NodeId },
+    #[error(
+        "the certificate was not issued by the CA whose key is in ca.key: complete the CA rotation \
+         (see docs/operations/certificates.md)"
+    )]
+    OtherIssuer,
+    #[error("the renewed certificate is not valid on this node: check the clocks of both nodes")]
+    RenewalInvalid,
     /// The old CAs cannot be retired because certificates in the directory still depend on them.
     #[error("{names} would no longer be trusted: reissue them first, for example with `{command}`")]
     CaInUse { names: String, command: String },

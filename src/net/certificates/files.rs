@@ -18,13 +18,13 @@ use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::identity::ca_cluster;
+use super::identity::{ca_cluster, has_online_issuer};
 use super::verify::{self, index_matching_key};
 use super::{CertificateAuthority, CertificateError, PemPair, RevocationList, revoked};
 
 /// Only the owner may read a private key.
-const KEY_MODE: u32 = 0o600;
-const CERTIFICATE_MODE: u32 = 0o644;
+pub(super) const KEY_MODE: u32 = 0o600;
+pub(super) const CERTIFICATE_MODE: u32 = 0o644;
 
 /// Whether existing files may be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -184,9 +184,18 @@ impl CertificateDir {
         let line = revoked::line_for(name, now).ok_or_else(|| CertificateError::InvalidRevocationTarget {
             name: name.to_owned(),
         })?;
+        if revoked::parse_fingerprint(name).is_some() && self.has_online_ca()? {
+            return Err(CertificateError::FingerprintChanges);
+        }
         let path = self.ca_certificate();
         let text = line + &read_pem(&path, &self.init_command(None))? + "\n";
         write_file(&path, &text, CERTIFICATE_MODE, Overwrite::Replace)
+    }
+
+    /// Returns whether the bundle contains an online CA.
+    pub fn has_online_ca(&self) -> Result<bool, CertificateError> {
+        let cas = read_certificates(&self.ca_certificate(), &self.init_command(None))?;
+        Ok(cas.iter().any(|ca| has_online_issuer(ca)))
     }
 
     fn revoked_lines(&self) -> Result<String, CertificateError> {
@@ -223,7 +232,7 @@ impl CertificateDir {
 
     /// Reads the CA bundle and the CA key. Returns all CA certificates, the index of the issuing CA
     /// among them, and the private key.
-    fn read_ca(
+    pub(super) fn read_ca(
         &self,
     ) -> Result<(Vec<CertificateDer<'static>>, usize, PrivateKeyDer<'static>), CertificateError> {
         let command = self.init_command(None);
@@ -299,6 +308,13 @@ impl CertificateDir {
                 }
             }
         }
+        self.create()?;
+        write_file(key, &pair.key, KEY_MODE, overwrite)?;
+        write_file(certificate, &pair.certificate, CERTIFICATE_MODE, overwrite)
+    }
+
+    /// Creates the directory, accessible only to its owner, if it is missing.
+    pub(super) fn create(&self) -> Result<(), CertificateError> {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -306,13 +322,16 @@ impl CertificateDir {
             .map_err(|source| CertificateError::Write {
                 path: self.dir.clone(),
                 source,
-            })?;
-        write_file(key, &pair.key, KEY_MODE, overwrite)?;
-        write_file(certificate, &pair.certificate, CERTIFICATE_MODE, overwrite)
+            })
     }
 }
 
-fn write_file(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> Result<(), CertificateError> {
+pub(super) fn write_file(
+    path: &Path,
+    text: &str,
+    mode: u32,
+    overwrite: Overwrite,
+) -> Result<(), CertificateError> {
     write_atomic(path, text, mode, overwrite).map_err(|source| match source.kind() {
         io::ErrorKind::AlreadyExists => CertificateError::Exists {
             path: path.to_owned(),
@@ -343,10 +362,13 @@ pub fn write_atomic(path: &Path, text: &str, mode: u32, overwrite: Overwrite) ->
             persisted => persisted?,
         },
     };
+    // Keeps a key and its certificate in order across a power failure. Some file systems cannot
+    // sync a directory.
+    let _ = fs::File::open(dir).and_then(|dir| dir.sync_all());
     Ok(())
 }
 
-fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
+pub(super) fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
     let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
     pem::encode_config(&Pem::new("CERTIFICATE", certificate.to_vec()), config)
 }
@@ -398,7 +420,7 @@ pub(super) fn read_key(path: &Path, command: &str) -> Result<PrivateKeyDer<'stat
 ///
 /// Tolerates missing newlines between concatenated files, byte order marks, indentation, and
 /// surrounding text in any encoding.
-fn read_pem(path: &Path, command: &str) -> Result<String, CertificateError> {
+pub(super) fn read_pem(path: &Path, command: &str) -> Result<String, CertificateError> {
     let bytes = fs::read(path).map_err(|source| match source.kind() {
         io::ErrorKind::NotFound => CertificateError::Missing {
             path: path.to_owned(),

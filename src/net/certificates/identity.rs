@@ -4,6 +4,7 @@
 //! signatures.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -23,6 +24,9 @@ const URI_SCHEME: &str = "atoll://";
 
 /// Prefix of a CA's common name, followed by the cluster name.
 const CA_NAME_PREFIX: &str = "Atoll cluster ";
+
+/// Organizational unit that marks the name of an online CA.
+pub(super) const ONLINE_UNIT: &str = "Atoll online CA";
 
 /// The fully qualified node name in a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display)]
@@ -146,8 +150,38 @@ pub(crate) fn ca_summary(der: &[u8]) -> (String, SystemTime) {
 }
 
 /// Returns a certificate's SHA-256 fingerprint as 64 hex digits.
-pub(super) fn fingerprint_of(der: &[u8]) -> String {
+pub fn fingerprint_of(der: &[u8]) -> String {
     HEXLOWER.encode(ring::digest::digest(&ring::digest::SHA256, der).as_ref())
+}
+
+/// Returns whether a certificate names an online CA as its issuer. That includes the CA itself.
+pub(super) fn has_online_issuer(der: &[u8]) -> bool {
+    let Ok(certificate) = parse("", der) else {
+        return false;
+    };
+    let mut units = certificate.issuer().iter_organizational_unit();
+    units.any(|unit| unit.as_str().ok() == Some(ONLINE_UNIT))
+}
+
+/// Returns the host names and IP addresses that a certificate is valid for.
+pub(super) fn hosts_of(subject: &str, der: &[u8]) -> Result<Vec<String>, CertificateError> {
+    let certificate = parse(subject, der)?;
+    let names = certificate
+        .subject_alternative_name()
+        .map_err(|error| malformed(subject, error))?;
+    let mut hosts = Vec::new();
+    for name in names.iter().flat_map(|names| &names.value.general_names) {
+        match name {
+            GeneralName::DNSName(name) => hosts.push((*name).to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+                let v6 = <[u8; 16]>::try_from(*bytes).map(IpAddr::from);
+                hosts.extend(v4.or(v6).ok().map(|address| address.to_string()));
+            }
+            _ => {}
+        }
+    }
+    Ok(hosts)
 }
 
 /// Returns a certificate's public key, including the algorithm identifier.
@@ -171,7 +205,7 @@ fn parse<'a>(subject: &str, der: &'a [u8]) -> Result<X509Certificate<'a>, Certif
     Ok(certificate)
 }
 
-fn malformed(subject: &str, detail: impl fmt::Display) -> CertificateError {
+pub(super) fn malformed(subject: &str, detail: impl fmt::Display) -> CertificateError {
     CertificateError::Malformed {
         subject: subject.to_owned(),
         detail: detail.to_string(),

@@ -126,7 +126,7 @@ fn verify_as_peer(
     })
 }
 
-fn check_validity(
+pub(super) fn check_validity(
     path: &Path,
     certificate: &CertificateDer<'_>,
     now: SystemTime,

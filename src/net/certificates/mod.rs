@@ -14,6 +14,8 @@
 //! issues it from the same CA, but it cannot authenticate a peer because it has no URI and is valid
 //! only for servers.
 //!
+//! The certificates of an [`OnlineCa`] are renewed automatically. No other certificate is modified.
+//!
 //! Private keys are written with mode 0600 and are overwritten only on request.
 
 mod ca;
@@ -23,20 +25,24 @@ mod files;
 mod https;
 mod identity;
 mod load;
+mod online;
 mod reload;
+mod renewal;
 mod revoked;
 mod verify;
 
-pub use ca::{CertificateAuthority, PemPair, Validity, create_ca};
+pub use ca::{CertificateAuthority, PemPair, Validity, create_ca, create_online_ca};
 pub use dev::ensure_dev_certificates;
 pub use error::CertificateError;
 pub use files::write_atomic;
 pub use files::{CertificateDir, CertificateFiles, Overwrite};
 pub use https::HttpsCertificate;
 pub(super) use identity::ca_summary;
-pub use identity::{NodeName, ca_cluster, identity_of};
+pub use identity::{NodeName, ca_cluster, fingerprint_of, identity_of};
 pub use load::NodeCertificates;
+pub use online::{CaKey, Enrollment, OnlineCa, PublicKeys, ensure_certificates};
 pub(super) use reload::{RELOAD_INTERVAL, ReloadErrors, reload_periodically};
+pub use renewal::{DueCertificate, certificate_lifetime};
 pub(super) use revoked::RevocationList;
 pub(super) use verify::{anchor, client_verifier, provider, roots};
 

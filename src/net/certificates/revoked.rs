@@ -47,7 +47,7 @@ pub(super) fn line_for(name: &str, now: SystemTime) -> Option<String> {
 
 /// Parses and normalizes a fingerprint. Accepts uppercase digits, colons and a
 /// `sha256 Fingerprint=` prefix.
-fn parse_fingerprint(text: &str) -> Option<String> {
+pub(super) fn parse_fingerprint(text: &str) -> Option<String> {
     let digits = text.trim().rsplit('=').next()?;
     let digits = digits.replace(':', "").to_ascii_lowercase();
     let is_valid =

@@ -60,6 +60,7 @@
 
 pub(crate) mod access_log;
 pub mod buckets;
+pub mod import;
 mod multipart;
 mod objects;
 mod operations;

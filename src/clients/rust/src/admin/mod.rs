@@ -18,6 +18,7 @@ pub mod encryption;
 pub mod erasures;
 pub mod exposure;
 pub mod health;
+pub mod imports;
 pub mod keys;
 pub mod kms;
 pub mod links;

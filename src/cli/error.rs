@@ -57,7 +57,7 @@ pub(crate) enum CliError {
     /// A job failed or was canceled.
     #[error("{0}")]
     JobFailed(String),
-    /// The output pipe was closed, as in `atoll keys … | head`. Not treated as a failure.
+    /// The output pipe was closed, as in `atoll list … | head`. Not treated as a failure.
     #[error("the output pipe was closed")]
     OutputClosed,
 }
@@ -97,7 +97,7 @@ impl CliError {
 
     /// The text that [`CliError::report`] prints.
     pub(crate) fn describe(&self) -> String {
-        let mut message = format!("atoll: {self}");
+        let mut message = format!("error: {self}");
         let mut cause = self.source();
         while let Some(error) = cause {
             message.push_str(": ");
@@ -148,6 +148,6 @@ mod tests {
             "read packages.tsv",
             io::Error::new(io::ErrorKind::NotFound, "no such file"),
         );
-        assert_eq!(error.describe(), "atoll: cannot read packages.tsv: no such file");
+        assert_eq!(error.describe(), "error: cannot read packages.tsv: no such file");
     }
 }

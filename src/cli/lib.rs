@@ -18,10 +18,10 @@
 //! | `node` | `atoll serve` and `atoll verify` |
 //! | `dns`, `dns_server` | `atoll dns` and its name server (decision 0084) |
 //! | `devtools` | `atoll dev`, `bench` and `wan`, behind a feature (decision 0061) |
-//! | `generate` | Shell completions and man pages |
+//! | `help`, `generate` | Grouped help, shell completions and man pages |
 //! | `connection`, `endpoints`, `client` | Addresses, credentials, and the HTTP and S3 clients |
 //! | `survey`, `pages`, `retry`, `progress` | Querying all regions, paging, retrying and waiting |
-//! | `args`, `lines`, `encoding`, `limits` | Shared arguments, input parsing and limits |
+//! | `args`, `units`, `lines`, `encoding`, `limits` | Shared arguments, input parsing and limits |
 //! | `output`, `text`, `error` | Output, formatting and exit codes |
 //!
 //! # Invariants
@@ -38,7 +38,8 @@
 //! - **Command:** add a module with the arguments and a `run` function to a group in `commands`,
 //!   and a variant to `ClientCommand` and its `run` in `lib.rs`. The request belongs in
 //!   `atoll_client::admin`. Print with `Context::show`, which handles `--json`.
-//!   `commands/cluster/upgrade.rs` is a short example.
+//!   `commands/cluster/upgrade.rs` is a short example. List a top-level command in `help.rs`, and
+//!   follow the conventions of decision 0146.
 //! - **Admin job:** start the job, then follow it with `progress::Poller` unless `--no-wait` is
 //!   given, as `commands/data/erase.rs` does.
 //! - **Namespace or bucket setting:** extend `NamespacePutArgs` in `commands/data/namespace.rs`, or
@@ -64,6 +65,7 @@ mod encoding;
 mod endpoints;
 mod error;
 mod generate;
+mod help;
 #[doc(hidden)]
 pub mod internals;
 mod limits;
@@ -75,6 +77,7 @@ mod progress;
 mod retry;
 mod survey;
 mod text;
+mod units;
 
 #[cfg(test)]
 mod fake_node;
@@ -102,7 +105,7 @@ use crate::error::{CliError, CommandOutcome, USAGE_EXIT_CODE};
 /// Every region accepts every write, all regions converge to the same state, and `atoll digest`
 /// proves it.
 #[derive(Debug, Parser)]
-#[command(name = "atoll", version, max_term_width = 110, after_help = EXAMPLES)]
+#[command(name = "atoll", version, max_term_width = help::WIDTH_MAX, after_help = EXAMPLES)]
 pub(crate) struct Cli<C: Subcommand> {
     #[command(flatten)]
     connection: ConnectionArgs,
@@ -158,16 +161,17 @@ pub(crate) enum ClientCommand {
     Record(RecordCommand),
     /// Apply several writes to keys in one group atomically
     Batch(batch::BatchArgs),
-    /// List keys in byte order
-    Keys(keys::KeysArgs),
-    /// Configure or list namespaces
+    /// List the keys of a namespace in byte order
+    #[command(alias = "keys")]
+    List(keys::KeysArgs),
+    /// Configure, list or delete namespaces
     #[command(subcommand)]
     Namespace(namespace::NamespaceCommand),
-    /// Add, list, test and remove merge handlers for custom conflict policies
+    /// Add, list, test and delete merge handlers for custom conflict policies
     Handler(handler::HandlerArgs),
-    /// Create, list, disable and destroy the keys for S3 server-side encryption (SSE-KMS)
+    /// Create, list, disable and delete the keys for S3 server-side encryption (SSE-KMS)
     Kms(kms::KmsArgs),
-    /// Transfer and manage objects or whole directories over S3: put, get, list, stat, rm, cp
+    /// Upload, download, list, copy and delete objects or whole directories
     Object(object::ObjectArgs),
     /// Create, list and delete buckets, and configure versioning
     Bucket(bucket::BucketArgs),
@@ -246,7 +250,7 @@ impl ClientCommand {
             self,
             Self::Record(_)
                 | Self::Batch(_)
-                | Self::Keys(_)
+                | Self::List(_)
                 | Self::Object(_)
                 | Self::Load(_)
                 | Self::Export(_)
@@ -258,7 +262,7 @@ impl ClientCommand {
         match self {
             Self::Record(command) => command.run(context).await,
             Self::Batch(args) => batch::run(args, context).await,
-            Self::Keys(args) => keys::run(args, context).await,
+            Self::List(args) => keys::run(args, context).await,
             Self::Namespace(command) => namespace::run(command, context).await,
             Self::Handler(args) => handler::run(args, context).await,
             Self::Kms(args) => kms::run(args, context).await,
@@ -301,9 +305,13 @@ pub fn main() -> ExitCode {
 
 /// Parses the process arguments as a command of type `C` and passes the command to `run`.
 pub(crate) fn parse_and_run<C: Subcommand>(run: impl FnOnce(C, ConnectionArgs) -> ExitCode) -> ExitCode {
-    match Cli::<C>::try_parse() {
+    let arguments = units::translate_millisecond_flags(std::env::args_os());
+    match Cli::<C>::try_parse_from(&arguments) {
         Ok(cli) => run(cli.command, cli.connection),
         Err(error) => {
+            // Parsing again keeps the cost of rendering the groups out of successful commands.
+            let grouped = help::grouped(Cli::<C>::command()).try_get_matches_from(&arguments);
+            let error = grouped.err().unwrap_or(error);
             // Print the help text or usage error. A closed stdout (`--help | head`) is not a
             // failure.
             let printed = error.print();

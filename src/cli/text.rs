@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use comfy_table::{CellAlignment, Table, TableComponent, presets};
+use comfy_table::{CellAlignment, Table, presets};
 
 /// Escapes backslashes and control characters (`\n`, `\t`, `\u{1b}`, …). The result is a single
 /// line, and the escaping is reversible.
@@ -133,14 +133,13 @@ pub(crate) fn plural(number: u64, noun: &str) -> String {
     }
 }
 
-/// Creates a table with a header separator. The columns in `numeric_columns` are right-aligned.
+/// Creates a table in the style that all commands share: one uppercase header line and no borders.
+/// The columns in `numeric_columns` are right-aligned.
 pub(crate) fn table(header: &[&str], numeric_columns: Range<usize>) -> Table {
     let mut table = Table::new();
     table
         .load_preset(presets::NOTHING)
-        .set_style(TableComponent::HeaderLines, '─')
-        .set_style(TableComponent::MiddleHeaderIntersections, '─')
-        .set_header(header);
+        .set_header(header.iter().map(|title| title.to_uppercase()));
     for (index, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
         if numeric_columns.contains(&index) {
@@ -169,9 +168,7 @@ pub(crate) fn columns<const N: usize>(
     if_empty: &str,
 ) -> String {
     let mut table = table(&header, 0..0);
-    table
-        .load_preset(comfy_table::presets::NOTHING)
-        .add_rows(rows.map(|row| row.map(|cell| escape(&cell).into_owned())));
+    table.add_rows(rows.map(|row| row.map(|cell| escape(&cell).into_owned())));
     if table.is_empty() {
         if_empty.to_owned()
     } else {

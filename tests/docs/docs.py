@@ -170,7 +170,7 @@ def command_help(atoll, path=(), global_options=()):
     text = re.sub(r"\n\n(?= {10}| +[-<\[])", "\n", text)
     text = re.sub(r"(?m)^  help  .*\n", "", text)
     if not path:
-        connection = re.search(r"(?m)^Connection.*:\n((?: .*\n)+)", text)[1]
+        connection = re.search(r"(?m)^Options:\n((?: .*\n)+)", text)[1]
         global_options = ["--help", *re.findall(r"(?m)^ {6}(--[\w-]+)", connection)]
     else:
         names = "|".join(global_options)
@@ -178,8 +178,10 @@ def command_help(atoll, path=(), global_options=()):
         text = re.sub(r"(?m)^(?:Options|Connection.*):\n(?:\n|\Z)", "", text)
     heading = "###" if len(path) > 1 else "##"
     page = f"\n{heading} {' '.join(['atoll', *path])}\n\n```text\n{text.strip()}\n```\n"
-    if commands := re.search(r"(?m)^Commands:\n((?: .*\n)+)", text):
-        for name in re.findall(r"(?m)^  (\S+)", commands[1]):
+    # The top-level help has one list of commands per task.
+    title = "Commands" if path else r"(?!Options|Examples)\w[\w ]+"
+    for commands in re.findall(rf"(?m)^{title}:\n((?: .*\n)+)", text):
+        for name in re.findall(r"(?m)^  (\S+)", commands):
             page += command_help(atoll, (*path, name), global_options)
     return page
 

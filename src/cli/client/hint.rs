@@ -8,7 +8,7 @@ pub(crate) fn hint(error: &ClientError) -> Option<String> {
     match error {
         ClientError::Rejected { problem, .. } => problem_hint(problem),
         ClientError::TimedOut { .. } => {
-            Some("see `atoll status`; give the node more time with --timeout-ms".to_owned())
+            Some("see `atoll status`; give the node more time with --timeout".to_owned())
         }
         ClientError::InvalidResponse { .. } => Some(
             "is it an Atoll node of a compatible version? check --endpoint and `atoll --version`".to_owned(),
@@ -36,7 +36,7 @@ fn problem_hint(problem: &Problem) -> Option<String> {
             "the write is durable in the region that received it and will replicate to the \
                  others; it is not lost"
         }
-        "timeout" => "increase --timeout-ms, and see `atoll status`",
+        "timeout" => "increase --timeout, and see `atoll status`",
         "" if problem.status == 404 => {
             "this may not be an Atoll node, or it may run a different version: check --endpoint"
         }

@@ -10,6 +10,8 @@ use atoll_core::model::limits::REQUEST_TIMEOUT_MS_MAX;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
+use crate::units;
+
 pub(crate) use atoll_client::Consistency;
 
 /// Consistency, timeout, authentication and TLS options for requests.
@@ -47,12 +49,12 @@ pub(crate) struct RequestOptions {
     #[arg(skip)]
     pub(crate) key: Option<BearerKey>,
 
-    /// Server-side timeout for each request, in milliseconds
+    /// Server-side timeout for each request, such as 500ms or 30s
     #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 5000,
-        value_parser = clap::value_parser!(u64).range(1..=REQUEST_TIMEOUT_MS_MAX),
+        long = "timeout",
+        value_name = "DURATION",
+        default_value = "5s",
+        value_parser = units::as_milliseconds(1..=REQUEST_TIMEOUT_MS_MAX),
         global = true,
         help_heading = "Connection"
     )]

@@ -46,7 +46,14 @@ mod tests {
     #[test]
     fn commands_are_valid_and_have_help_text() {
         let definition = crate::Cli::<Command>::command();
+        let help = crate::help::grouped(definition.clone()).render_help().to_string();
         for command in definition.get_subcommands() {
+            let entry = format!("\n  {}  ", command.get_name());
+            assert_eq!(
+                help.matches(&entry).count(),
+                1,
+                "add to one group in help.rs: {entry}"
+            );
             assert!(command.get_about().is_some(), "{}", command.get_name());
         }
         definition.debug_assert();

@@ -25,6 +25,7 @@ use crate::error::CliError;
 use crate::node::fail;
 use crate::output::print_line;
 use crate::progress::{REDRAW_INTERVAL, spinner};
+use crate::units;
 
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]
@@ -50,7 +51,7 @@ pub(crate) struct VerifyArgs {
     #[arg(long, requires = "data")]
     strict: bool,
     /// Grace period for unused chunks: `garbage_grace_ms` in regions.toml
-    #[arg(long, value_name = "MS", default_value_t = 86_400_000, requires = "data")]
+    #[arg(long = "garbage-grace", value_name = "DURATION", default_value = "1d", value_parser = units::as_milliseconds(0..=u64::MAX), requires = "data")]
     garbage_grace_ms: u64,
     /// Cluster configuration file with the root key of an encrypted data directory
     #[arg(long, value_name = "FILE", default_value = "regions.toml", requires = "data")]

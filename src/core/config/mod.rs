@@ -35,6 +35,7 @@ mod raw;
 mod source;
 mod storage;
 mod types;
+pub mod units;
 
 #[cfg(test)]
 mod link_test;

@@ -75,7 +75,7 @@ fn waiting_detail(remainder: &Remainder) -> String {
         Remainder::PossiblyListed => "an object is missing its chunk list, so restore or delete the objects \
              that `atoll verify` lists"
             .to_owned(),
-        _ => "wait for up to a week, or run `atoll storage purge --force` in this region if no \
+        _ => "wait for up to a week, or run `atoll storage delete-quarantined --force` in this region if no \
               recovery is in progress"
             .to_owned(),
     };

@@ -189,15 +189,15 @@ async fn commands_set_ttls_and_drop_records_and_namespaces() {
         atoll(&arguments)
     };
     for write in [
-        "counter add shop brief --ttl-seconds 1",
-        "set add shop brief x --ttl-seconds 1",
-        "map set shop brief x 1 --ttl-seconds 1",
-        "flag enable shop brief --ttl-seconds 1",
+        "counter add shop brief --ttl 1s",
+        "set add shop brief x --ttl 1s",
+        "map set shop brief x 1 --ttl 1s",
+        "flag enable shop brief --ttl 1s",
         "set add shop tags x y",
         "map set shop user x 1",
         "put shop k v",
-        "set drop shop tags",
-        "map drop shop user",
+        "set delete shop tags",
+        "map delete shop user",
     ] {
         run(write).expect(0);
     }
@@ -213,9 +213,9 @@ async fn commands_set_ttls_and_drop_records_and_namespaces() {
         assert_eq!(run(read).expect(0).stdout, "", "{read}");
     }
 
-    let unconfirmed = run("namespace drop shop").expect(2);
+    let unconfirmed = run("namespace delete shop").expect(2);
     assert!(unconfirmed.stderr.contains("--yes"), "{}", unconfirmed.stderr);
     run("get shop k").expect(0);
-    run("namespace drop shop --yes").expect(0);
+    run("namespace delete shop --yes").expect(0);
     run("get shop k").expect(1);
 }

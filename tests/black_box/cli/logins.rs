@@ -51,7 +51,7 @@ async fn a_login_remembers_its_certificate_authority() {
         "status",
         "bucket create photos",
         "object list photos",
-        "bench put --requests 5 --warm-up-seconds 0",
+        "bench put --requests 5 --warm-up 0s",
     ] {
         assert!(!run(line).expect(0).stderr.contains("plaintext"), "{line}");
     }

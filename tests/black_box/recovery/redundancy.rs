@@ -187,7 +187,7 @@ async fn space_of_deleted_objects_is_reported_as_reclaimable() {
     let cluster = start(1, "auto", FAST_PACKING, "").await;
     let node = &cluster.nodes()[0];
     for number in 1..OBJECTS {
-        run(node, &format!("object rm photos/{number}")).expect(0);
+        run(node, &format!("object delete photos/{number}")).expect(0);
     }
     wait_until("the space and the delay are reported", async || {
         let status = node.call("GET", "/v1/cluster/storage", "").await.json();
@@ -229,7 +229,7 @@ async fn status_fails_and_names_the_lost_objects() {
     }
     wait_for_warning(node, "data is lost").await;
     for number in 0..OBJECTS {
-        run(node, &format!("object rm photos/{number}")).expect(0);
+        run(node, &format!("object delete photos/{number}")).expect(0);
     }
     run(node, "status").expect(0);
 }

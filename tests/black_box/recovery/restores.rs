@@ -370,7 +370,7 @@ async fn copying_nothing_or_only_a_part_is_not_a_success() {
         ("object get --recursive data/dir copy", 0),
         ("object get --recursive data/typo copy", 1),
         ("object cp --recursive data/typo data/copy", 1),
-        ("object rm --recursive data/typo", 0),
+        ("object delete --recursive data/typo", 0),
         ("object put object data/dir/not//a-path", 0),
         ("object get --recursive data/dir copy", 1),
         ("export typo", 1),

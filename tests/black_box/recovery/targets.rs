@@ -213,7 +213,10 @@ async fn unconfirmed_owner_deletes_no_cold_data() {
             .find(|key| key.starts_with("cold/") && key.contains(part))
             .map(str::to_owned)
     };
-    ok(&store, &format!("object rm external/{}", find("/owner").unwrap()));
+    ok(
+        &store,
+        &format!("object delete external/{}", find("/owner").unwrap()),
+    );
     // An erasure waits until the backup has archived it.
     cluster
         .us()

@@ -321,7 +321,7 @@ async fn erasure_keeps_unknown_data_and_completes_after_a_purge() {
     let stored = || ["secret", "packed", "replica"].map(|key| node.disk.contains(&content(key, 32)));
 
     let status = start_erasure(node, "secret").await;
-    wait_for_advice(node, &status, "atoll storage purge").await;
+    wait_for_advice(node, &status, "atoll storage delete-quarantined").await;
     assert_eq!(stored(), [false, true, true]);
     scan(node, "purge?force=true").await;
     sleep(DAY).await;

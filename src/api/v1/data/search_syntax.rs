@@ -2,8 +2,8 @@
 
 use std::time::UNIX_EPOCH;
 
+use atoll_core::config::units::parse_size;
 use atoll_core::model::limits;
-use atoll_core::model::namespaces::usage::parse_size;
 use atoll_core::model::objects::{Attribute, Comparison, SearchCondition};
 
 use crate::problem::Problem;
@@ -75,7 +75,7 @@ fn condition(rest: &mut &str) -> Result<SearchCondition, &'static str> {
         }
         Attribute::Size => {
             let advice = "use a whole number, optionally followed by KiB, MiB, GiB or TiB";
-            parse_size(&value).ok_or(advice)?.to_be_bytes().to_vec()
+            parse_size(&value).map_err(|_| advice)?.to_be_bytes().to_vec()
         }
         Attribute::Modified => {
             let advice = "use a date or a UTC time in whole seconds, such as 2027-01-31T12:00:00Z";

@@ -4,7 +4,7 @@ use atoll_client::admin::durability::{DataKind, DataRedundancy, RedundancyState}
 use atoll_client::admin::nodes::{NodeAction, Nodes, RegionGroup, RegionNode, RegionNodeState};
 use atoll_core::model::ids::NodeId;
 use clap::{Args, Subcommand};
-use comfy_table::{Cell, presets};
+use comfy_table::Cell;
 
 use crate::client::Client;
 use crate::client_command::Context;
@@ -193,8 +193,6 @@ fn progress(nodes: &Nodes) -> String {
 fn table(nodes: &Nodes) -> String {
     let header = ["node", "state", "reachable", "replicas", "votes", "leads"];
     let mut table = text::table(&header, 3..6);
-    // The table is short, so omit the header separator.
-    table.load_preset(presets::NOTHING);
     for node in &nodes.nodes {
         table.add_row([
             Cell::new(&node.node),
@@ -227,7 +225,6 @@ fn groups_table(groups: &[RegionGroup]) -> String {
         return String::new();
     }
     let mut table = text::table(&["partitions", "leader", "voters", "learners"], 0..0);
-    table.load_preset(presets::NOTHING);
     for group in groups {
         let partitions: Vec<u16> = (group.first_partition..=group.last_partition).collect();
         table.add_row([

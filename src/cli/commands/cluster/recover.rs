@@ -6,7 +6,7 @@ use atoll_client::admin::nodes::RegionNodeState;
 use atoll_client::admin::recovery::{RecoveredGroup, Recovery, RecoveryReason};
 use atoll_core::model::ids::NodeId;
 use clap::Args;
-use comfy_table::{Cell, presets};
+use comfy_table::Cell;
 
 use crate::client::Client;
 use crate::client_command::Context;
@@ -158,7 +158,6 @@ fn describe_groups(plan: &Recovery) -> String {
         "discarded entries",
     ];
     let mut table = text::table(&header, 4..5);
-    table.load_preset(presets::NOTHING);
     for group in &plan.groups {
         table.add_row([
             Cell::new(text::ranges(&partitions(group).collect::<Vec<_>>())),

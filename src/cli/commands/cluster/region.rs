@@ -9,7 +9,6 @@ use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::Secondary;
 use atoll_core::model::ids::RegionId;
 use clap::{Args, Subcommand};
-use comfy_table::presets;
 
 use crate::client::Client;
 use crate::client_command::Context;
@@ -17,7 +16,7 @@ use crate::commands::cluster::departure::{self, DecommissionArgs, EvictArgs};
 use crate::commands::cluster::readmit::{self, ReadmitArgs};
 use crate::error::{CliError, CommandOutcome, note};
 use crate::progress::{PollPace, Poller};
-use crate::text;
+use crate::{text, units};
 
 /// Subcommands of `region`.
 #[derive(Debug, Subcommand)]
@@ -47,7 +46,7 @@ Example:
     #[command(
         after_help = "The region's homes move to a primary. Repeat the command to replace a secondary's settings.
 Example:
-  atoll region demote ap-south --primary eu-west --takeover-after-ms 10000"
+  atoll region demote ap-south --primary eu-west --takeover-after 10s"
     )]
     Demote {
         /// Name of the region
@@ -56,7 +55,7 @@ Example:
         #[arg(long, value_name = "REGION")]
         primary: Option<RegionId>,
         /// Execute writes locally after this time without an available primary [default: never]
-        #[arg(long, value_name = "MS")]
+        #[arg(long = "takeover-after", value_name = "DURATION", value_parser = units::as_milliseconds(0..=u64::MAX))]
         takeover_after_ms: Option<u64>,
     },
     /// Retire a running region without losing data
@@ -241,7 +240,6 @@ fn table(list: &Regions) -> String {
         ],
         2..5,
     );
-    table.load_preset(presets::NOTHING);
     let optional = |number: Option<u32>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for region in &list.regions {
         table.add_row([

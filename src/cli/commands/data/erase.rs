@@ -148,7 +148,7 @@ async fn show(
         match client.erasure(&erasure.id).await {
             Ok(current) => erasure = current,
             Err(error) if error.is_rate_limited() => {}
-            Err(error) if error.is_temporary() => lines.push(format!("atoll: {error}; retrying")),
+            Err(error) if error.is_temporary() => lines.push(format!("warning: {error}; retrying")),
             Err(error) => return Err(error.into()),
         }
         poller.report(lines.iter().map(|line| text::escape(line).into_owned()).collect());

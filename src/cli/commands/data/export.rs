@@ -31,7 +31,7 @@ const LINE_PARTS_BYTES: usize = 256 * 1024;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   atoll export shop > shop.jsonl
-  atoll export shop --prefix user/42/ --type registers --type maps
+  atoll export shop --prefix user/42/ --type register --type map
   atoll export shop | atoll load - --namespace shop-copy
 
 Prints one JSON object per line for registers, counters, bounded counters, sets, maps and flags. Each sibling of a register has its own line, and a large set or map has several lines. To copy objects, use `atoll object get --recursive`.
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<Comma
                 let key = serde_json::from_str::<Body>(entry.get()).map_err(invalid)?.key;
                 if matches!(key.as_str(), "." | "..") {
                     note(&format!(
-                        "atoll: skipped the key {key:?}, which cannot be part of a URL path"
+                        "warning: skipped the key {key:?}, which cannot be part of a URL path"
                     ));
                     skipped += 1;
                 } else {
@@ -113,7 +113,7 @@ pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<Comma
     }
     if exported == 0 {
         note(&format!(
-            "atoll: found no records to export in {}: check the namespace, --prefix and --type",
+            "error: found no records to export in {}: check the namespace, --prefix and --type",
             args.namespace
         ));
         return Ok(CommandOutcome::Negative);

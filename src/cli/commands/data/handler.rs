@@ -49,8 +49,9 @@ enum HandlerCommand {
         #[arg(required = true, num_args = 2.., allow_negative_numbers = true)]
         values: Vec<OsString>,
     },
-    /// Remove a module that no namespace uses
-    Remove {
+    /// Delete a module that no namespace uses
+    #[command(alias = "remove")]
+    Delete {
         /// Name of the handler
         name: HandlerName,
     },
@@ -75,7 +76,7 @@ pub(crate) async fn run(args: HandlerArgs, context: &mut Context) -> Result<Comm
             context.show(&list, &format_list(&list))?;
         }
         HandlerCommand::Test { handler, values } => return test(tenant, &handler, values, context).await,
-        HandlerCommand::Remove { name } => {
+        HandlerCommand::Delete { name } => {
             let client = context.connection.client()?;
             client.remove_merge_handler(tenant, name.as_str()).await?;
             context.show(
@@ -125,7 +126,7 @@ async fn test(
     if let Some(error) = &report.error {
         context.show_if_json(&report)?;
         note(&format!(
-            "atoll: handler {handler} failed, because {}",
+            "error: handler {handler} failed, because {}",
             text::escape(&error.detail)
         ));
         return Ok(CommandOutcome::Negative);

@@ -1,4 +1,4 @@
-//! `atoll keys`: lists keys in byte order, page by page.
+//! `atoll list`: lists keys in byte order, page by page.
 
 use atoll_client::node::types::{PageQuery, RecordKind};
 use atoll_core::model::ids::Namespace;
@@ -6,23 +6,24 @@ use clap::Args;
 use serde::Deserialize;
 
 use crate::client_command::Context;
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome};
 use crate::pages::Paginator;
 use crate::text;
 
-/// Arguments of `keys`.
+/// Arguments of `list`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  atoll keys packages
-  atoll keys packages --prefix lib --limit 20
-  atoll keys packages --null | xargs -0 -n 1 atoll get packages
+  atoll list packages
+  atoll list packages --prefix lib --limit 20
+  atoll list packages --null | xargs -0 -n 1 atoll get packages
 
 Prints one key per line, to both terminals and pipes. Control characters and backslashes are escaped (\\n, \\t, \\u{1b}, \\\\), so a key never spans lines. For unescaped keys, use --null, or --raw if no key contains a newline. --json prints one object per line with the size, content type and version.")]
 pub(crate) struct KeysArgs {
     /// The namespace
     namespace: Namespace,
     /// Record type to list
-    #[arg(long = "type", value_name = "TYPE", value_enum, default_value = "registers")]
+    #[arg(long = "type", value_name = "TYPE", value_enum, default_value = "register")]
     kind: RecordKind,
     /// Only list keys with this prefix
     #[arg(long)]
@@ -41,12 +42,13 @@ pub(crate) struct KeysArgs {
     null: bool,
 }
 
+/// An entry of a listing.
 #[derive(Deserialize)]
-struct KeyEntry {
-    key: String,
+pub(super) struct KeyEntry {
+    pub(super) key: String,
 }
 
-/// Runs `keys`.
+/// Runs `list`.
 pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let mut pages = Paginator::new(args.after.clone(), args.limit);
@@ -58,6 +60,9 @@ pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<Command
         let page = client
             .keys_page(args.namespace.as_str(), args.kind, &query)
             .await?;
+        if page.keys.is_empty() && page.next.is_none() && query.after.is_none() {
+            missing::explain_listing(&client, args.namespace.as_str(), query.prefix).await;
+        }
         for entry in &page.keys {
             print_entry(entry.get(), &args, context)?;
         }

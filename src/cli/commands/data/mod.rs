@@ -8,6 +8,7 @@ pub(crate) mod export;
 pub(crate) mod handler;
 pub(crate) mod keys;
 pub(crate) mod load;
+mod missing;
 pub(crate) mod namespace;
 pub(crate) mod records;
 pub(crate) mod sink;

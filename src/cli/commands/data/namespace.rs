@@ -1,4 +1,4 @@
-//! `atoll namespace`: shows, configures and drops namespaces.
+//! `atoll namespace`: shows, configures and deletes namespaces.
 
 use std::num::NonZeroU32;
 
@@ -6,7 +6,6 @@ use atoll_client::admin::namespaces::{NamespaceSettingsChange, NamespaceUse};
 use atoll_core::format::namespace::HOME_WRITES;
 use atoll_core::model::cluster::placement::{GLOBAL, PlacementName};
 use atoll_core::model::ids::{NameError, Namespace, RegionId};
-use atoll_core::model::namespaces::usage::parse_size;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::Value;
@@ -15,43 +14,48 @@ use crate::args::{self, IdempotencyArgs};
 use crate::client::options::Consistency;
 use crate::client_command::Context;
 use crate::commands::cluster::placement::{is_selected, reject_option};
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::text;
+use crate::{text, units};
 
 /// Subcommands of `namespace`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NamespaceCommand {
     /// Show a namespace's configuration and usage; an unconfigured namespace has the defaults
-    #[command(visible_alias = "show")]
+    #[command(alias = "show")]
     Get {
         /// Namespace, or TENANT/ for a whole tenant (/ when using one of the tenant's access keys)
         #[arg(value_parser = parse_name)]
         namespace: String,
     },
     /// Configure a namespace; omitted settings are unchanged
-    #[command(visible_alias = "set")]
+    #[command(alias = "set")]
     Put(NamespacePutArgs),
+    /// Explain that namespaces are created by their first write
+    #[command(hide = true)]
+    Create(NamespacePutArgs),
     /// List namespaces with their usage and quotas
     List,
-    /// Drop a namespace or a whole tenant, with all records, objects and settings
-    Drop(NamespaceDropArgs),
+    /// Delete a namespace or a whole tenant, with all records, objects and settings
+    #[command(alias = "drop")]
+    Delete(NamespaceDeleteArgs),
 }
 
-/// Arguments of `namespace drop`.
+/// Arguments of `namespace delete`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  atoll namespace drop logs --yes
-  atoll namespace drop acme/ --yes
+  atoll namespace delete logs --yes
+  atoll namespace delete acme/ --yes
 
-The second example drops every namespace and bucket of the tenant acme and revokes its access keys.")]
-pub(crate) struct NamespaceDropArgs {
+The second example deletes every namespace and bucket of the tenant acme and revokes its access keys.")]
+pub(crate) struct NamespaceDeleteArgs {
     /// Namespace, or TENANT/ for a whole tenant
     #[arg(value_parser = parse_name)]
     namespace: String,
-    /// Confirm the drop, which cannot be undone
+    /// Confirm the deletion, which cannot be undone
     #[arg(long)]
     yes: bool,
-    /// Drop the namespace even if its home region is unreachable
+    /// Delete the namespace even if its home region is unreachable
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -95,7 +99,7 @@ pub(crate) struct NamespacePutArgs {
     #[arg(long, value_name = "COUNT", value_parser = parse_limit)]
     quota_records: Option<LimitArg<u64>>,
     /// Maximum total size of keys and values in each region, such as 10GiB; `none` for unlimited
-    #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_limit)]
     quota_bytes: Option<LimitArg<u64>>,
     /// Maximum requests per second in each region, across all of a tenant's access keys; `none` for
     /// unlimited
@@ -105,7 +109,7 @@ pub(crate) struct NamespacePutArgs {
     #[arg(long, value_name = "COUNT", requires = "rate", value_parser = parse_rate)]
     burst: Option<LimitArg<NonZeroU32>>,
     /// Allow a tenant to use Object Lock with retention periods up to this length; 0 forbids new locks
-    #[arg(long, value_name = "DAYS")]
+    #[arg(long, value_name = "DAYS", value_parser = units::days::<u32>)]
     max_retention_days: Option<u32>,
     /// The placements that a tenant may use, separated by commas; the first is the default
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
@@ -190,9 +194,8 @@ fn parse_limit(text: &str) -> Result<LimitArg<u64>, String> {
     if text == "none" {
         return Ok(None);
     }
-    let invalid =
-        || "use a whole number, optionally followed by KiB, MiB, GiB or TiB, or use none".to_owned();
-    parse_size(text).map(Some).ok_or_else(invalid)
+    let invalid = |_| "use a whole number, a size such as 1.5GiB or 10GB, or none".to_owned();
+    units::size(text).map(Some).map_err(invalid)
 }
 
 fn parse_rate(text: &str) -> Result<LimitArg<NonZeroU32>, String> {
@@ -219,7 +222,10 @@ pub(crate) async fn run(
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
     let placement = context.connection.options.placement.take();
-    if !matches!(command, NamespaceCommand::Put(_) | NamespaceCommand::List) {
+    if matches!(
+        command,
+        NamespaceCommand::Get { .. } | NamespaceCommand::Delete(_)
+    ) {
         reject_option(placement)?;
     }
     let client = context.connection.client()?;
@@ -227,6 +233,15 @@ pub(crate) async fn run(
         NamespaceCommand::Get { namespace } => {
             let (raw, _) = client.namespace_get(&namespace).await?;
             print(&raw, context)?;
+            context.output.flush()?;
+            missing::explain_namespace(&client, &namespace).await;
+        }
+        NamespaceCommand::Create(NamespacePutArgs { namespace, .. }) => {
+            return Err(CliError::Usage(format!(
+                "a namespace is created by its first write, such as `atoll put {namespace} KEY VALUE`\n\
+                 hint: to choose its settings or placement first, use `atoll namespace put {namespace}`; \
+                 for S3 objects, use `atoll bucket create {namespace}`"
+            )));
         }
         NamespaceCommand::Put(args) => {
             let mut change = args.change();
@@ -235,7 +250,7 @@ pub(crate) async fn run(
             note_unreachable(changed.unreachable.as_deref());
             print(&raw, context)?;
         }
-        NamespaceCommand::Drop(args) => drop_namespace(args, context).await?,
+        NamespaceCommand::Delete(args) => delete_namespace(args, context).await?,
         NamespaceCommand::List => {
             let list = client.namespaces().await?;
             for name in list.unreachable_placements.iter().flatten() {
@@ -257,7 +272,7 @@ pub(crate) async fn run(
     Ok(CommandOutcome::Success)
 }
 
-async fn drop_namespace(args: NamespaceDropArgs, context: &mut Context) -> Result<(), CliError> {
+async fn delete_namespace(args: NamespaceDeleteArgs, context: &mut Context) -> Result<(), CliError> {
     let client = context.connection.client()?;
     let name = args.namespace.as_str();
     let (kind, contents) = if name.ends_with('/') {
@@ -267,7 +282,7 @@ async fn drop_namespace(args: NamespaceDropArgs, context: &mut Context) -> Resul
     };
     if !args.yes {
         return Err(CliError::Usage(format!(
-            "dropping {kind} {name} deletes all its {contents} in every region and cannot be undone: \
+            "deleting {kind} {name} removes all its {contents} in every region and cannot be undone: \
              nothing was changed; repeat the command with --yes to confirm"
         )));
     }
@@ -275,7 +290,7 @@ async fn drop_namespace(args: NamespaceDropArgs, context: &mut Context) -> Resul
     let dropped = client.namespace_drop(name, args.force, &key).await;
     let unreachable = dropped.map_err(|error| args::with_retry_hint(error, &key))?;
     note_unreachable(unreachable.as_deref());
-    let message = format!("dropped {kind} {name}; its space is reclaimed in the background");
+    let message = format!("deleted {kind} {name}; its space is reclaimed in the background");
     context.show(&serde_json::json!({"dropped": name}), &message)
 }
 
@@ -382,7 +397,7 @@ mod tests {
     fn limits_are_whole_numbers_with_units_or_none() {
         assert_eq!(parse_limit("7"), Ok(Some(7)));
         assert_eq!(parse_limit("3KiB"), Ok(Some(3072)));
-        for bad in ["", "GiB", "1.5GiB", "-1", "10 GiB", "10GB", "99999999TiB"] {
+        for bad in ["", "GiB", "1.5", "-1", "10G", "99999999TiB"] {
             assert!(parse_limit(bad).is_err(), "{bad}");
         }
     }
@@ -402,7 +417,7 @@ mod tests {
         };
         let text = table(&[namespace("bank", Some(1000)), namespace("shop", None)]);
         let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        let rows: Vec<_> = text.lines().skip(2).map(words).collect();
+        let rows: Vec<_> = text.lines().skip(1).map(words).collect();
         assert_eq!(rows[0], ["bank", "1", "234", "5", "64", "1", "000", "bytes"]);
         assert_eq!(rows[1], ["shop", "1", "234", "5"]);
         let unreachable = serde_json::from_str(r#"{"namespace": "scans", "placement": "eu"}"#).unwrap();

@@ -19,7 +19,8 @@ pub(crate) enum SinkCommand {
     /// Send dead letters again; exits with 1 if any is rejected again
     Replay(DeadLetterSelection),
     /// Delete dead letters without sending them
-    Discard {
+    #[command(alias = "discard")]
+    DeleteDeadLetters {
         #[command(flatten)]
         selection: DeadLetterSelection,
         /// Skip the confirmation prompt
@@ -46,7 +47,7 @@ pub(crate) async fn run(command: SinkCommand, context: &mut Context) -> Result<C
             apply(&client, DeadLetterAction::List, &selection, context).await
         }
         SinkCommand::Replay(selection) => apply(&client, DeadLetterAction::Replay, &selection, context).await,
-        SinkCommand::Discard { selection, yes } => {
+        SinkCommand::DeleteDeadLetters { selection, yes } => {
             if !yes && selection.id.is_none() {
                 args::confirm("discarding all dead letters", "discard")?;
             }

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use atoll_client::node::backoff;
 use atoll_client::node::feed::rejection;
+use atoll_client::node::types::RecordKind;
 use atoll_core::model::ids::{ConsumerName, Namespace};
-use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -38,7 +40,7 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     prefix: Option<String>,
     /// Show only records of this type
-    #[arg(long, value_parser = ["register", "counter", "set", "map", "flag", "bounded_counter", "object"])]
+    #[arg(long, value_parser = type_parser())]
     r#type: Option<String>,
     /// Start from `now`, a `snapshot` of all records, a UTC time, or a duration ago such as `10m`
     #[arg(long, value_name = "START", default_value = "now", value_parser = args::absolute_time)]
@@ -62,6 +64,15 @@ struct Line {
     status: Option<u16>,
 }
 
+/// Accepts `object` and the record types of the other commands, and returns the name in the API.
+fn type_parser() -> impl TypedValueParser<Value = String> {
+    let records = RecordKind::value_variants()
+        .iter()
+        .filter_map(ValueEnum::to_possible_value);
+    let types = records.chain([PossibleValue::new("object").alias("objects")]);
+    PossibleValuesParser::new(types).map(|name| name.trim_end_matches('s').replace('-', "_"))
+}
+
 /// Runs `watch`.
 pub(crate) async fn run(mut args: WatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = context.connection.nodes();
@@ -78,7 +89,7 @@ pub(crate) async fn run(mut args: WatchArgs, context: &mut Context) -> Result<Co
             Err(CliError::Client(error))
                 if error.is_temporary() && (has_connected || failures < nodes.len() as u32) =>
             {
-                note(&format!("atoll: {error}; reconnecting"));
+                note(&format!("warning: {error}; reconnecting"));
             }
             Err(error) => return Err(error),
         }

@@ -1,4 +1,4 @@
-//! `atoll storage rebuild` and `atoll storage purge`: adopt or delete unknown object data.
+//! `atoll storage rebuild` and `atoll storage delete-quarantined`: adopt or delete unknown object data.
 
 use atoll_client::admin::missing_objects::CheckDepth;
 use atoll_client::admin::quarantine::Quarantine;

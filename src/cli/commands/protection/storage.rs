@@ -48,7 +48,8 @@ pub(crate) enum StorageCommand {
     )]
     Rebuild,
     /// Delete a region's quarantined data before its week has passed
-    Purge {
+    #[command(alias = "purge")]
+    DeleteQuarantined {
         /// Confirm that no node, region or snapshot will bring back records that need the data
         #[arg(long)]
         force: bool,
@@ -62,7 +63,7 @@ pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Resul
         StorageCommand::Claim { force } => claim_cold_store(force, context).await,
         StorageCommand::Adopt { disks, force } => adopt(&disks, force),
         StorageCommand::Rebuild => quarantine::rebuild(context).await,
-        StorageCommand::Purge { force } => quarantine::purge(force, context).await,
+        StorageCommand::DeleteQuarantined { force } => quarantine::purge(force, context).await,
     }
 }
 
@@ -165,7 +166,7 @@ fn tiers(tiers: &[TierBytes]) -> String {
             ratio,
         ]
     });
-    text::columns(["TIER", "LOGICAL", "PHYSICAL", "RATIO"], rows, "")
+    text::columns(["tier", "logical", "physical", "ratio"], rows, "")
 }
 
 fn disks(storage: &RegionStorage) -> String {
@@ -183,7 +184,7 @@ fn disks(storage: &RegionStorage) -> String {
             ]
         })
     });
-    text::columns(["NODE", "DISK", "CLASS", "STATE", "FREE", "SIZE"], rows, "")
+    text::columns(["node", "disk", "class", "state", "free", "size"], rows, "")
 }
 
 fn problems(storage: &RegionStorage) -> Vec<String> {

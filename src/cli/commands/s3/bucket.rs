@@ -68,10 +68,11 @@ enum S3Command {
         home_region: Option<RegionId>,
     },
     /// List the buckets
-    #[command(visible_alias = "ls")]
+    #[command(alias = "ls")]
     List,
     /// Delete an empty bucket
-    Rm {
+    #[command(alias = "rm")]
+    Delete {
         #[arg(value_parser = parse_bucket)]
         name: String,
     },
@@ -115,7 +116,7 @@ pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Comma
             s3.create_bucket(&name, location.as_deref()).await?;
         }
         S3Command::Lock(args) => args.run(&s3, context).await?,
-        S3Command::Rm { name } => s3.delete_bucket(&name).await?,
+        S3Command::Delete { name } => s3.delete_bucket(&name).await?,
         S3Command::Logging(args) => bucket_logging::run(args, &s3, context).await?,
         S3Command::List => list(s3.buckets().await?, placement, context).await?,
         S3Command::Versioning { name, change: None } => {

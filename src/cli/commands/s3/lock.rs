@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::client::s3::{ObjectName, S3Client, VersioningChange, parse_bucket};
 use crate::client_command::Context;
 use crate::error::CliError;
+use crate::units;
 
 fn parse_mode(text: &str) -> Result<Mode, &'static str> {
     Mode::parse(&text.to_uppercase()).ok_or("use governance or compliance")
@@ -36,7 +37,7 @@ pub(crate) struct BucketLockArgs {
     #[arg(long, value_parser = parse_mode, requires_all = ["enable", "period"])]
     mode: Option<Mode>,
     /// Default retention period in days
-    #[arg(long, value_name = "N", group = "period")]
+    #[arg(long, value_name = "DAYS", group = "period", value_parser = units::days::<u16>)]
     days: Option<u16>,
     /// Default retention period in years
     #[arg(long, value_name = "N", group = "period")]

@@ -9,6 +9,8 @@ use atoll_net::certificates::{
 };
 use clap::{Args, Subcommand};
 
+use crate::units;
+
 /// Manage the certificates that nodes use to authenticate each other.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertsCommand {
@@ -35,7 +37,7 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Days until the CA expires, which also invalidates every certificate it issued
-    #[arg(long, value_name = "DAYS", default_value_t = 3650)]
+    #[arg(long, value_name = "DAYS", default_value_t = 3650, value_parser = units::days::<u32>)]
     days: u32,
     /// Keep trusting the existing CA as well; the first step of an online CA rotation
     #[arg(long, conflicts_with = "force")]
@@ -78,7 +80,7 @@ pub(crate) struct IssueArgs {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Days until the certificate expires, capped at the CA's expiry
-    #[arg(long, value_name = "DAYS", default_value_t = 365)]
+    #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = units::days::<u32>)]
     days: u32,
     /// Replace the existing certificate to renew it
     #[arg(long)]
@@ -96,7 +98,7 @@ pub(crate) struct HttpsArgs {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Days until the certificate expires, capped at the CA's expiry
-    #[arg(long, value_name = "DAYS", default_value_t = 365)]
+    #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = units::days::<u32>)]
     days: u32,
     /// Replace the existing certificate to renew it
     #[arg(long)]

@@ -10,14 +10,13 @@ use atoll_core::model::limits;
 use atoll_runtime::env::error_chain;
 use clap::Subcommand;
 use clap::builder::RangedI64ValueParser;
-use comfy_table::presets;
 use serde_json::value::RawValue;
 
 use crate::client::Client;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::progress::{PollPace, Poller};
-use crate::text;
+use crate::{text, units};
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
@@ -116,8 +115,11 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
     Rotate {
         /// Access key ID, as shown by `atoll key list`
         id: String,
-        /// Number of seconds the previous secret remains valid
-        #[arg(long, value_name = "N", default_value_t = limits::KEY_OVERLAP_SECONDS_DEFAULT)]
+        /// Time for which the previous secret remains valid, such as 1h
+        #[arg(
+            long = "overlap", alias = "overlap-seconds", value_name = "DURATION",
+            default_value_t = limits::KEY_OVERLAP_SECONDS_DEFAULT, value_parser = units::as_seconds(0..=u64::MAX)
+        )]
         overlap_seconds: u64,
         /// Wait until all reachable regions have applied the change
         #[arg(long)]
@@ -312,8 +314,6 @@ async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), C
 
 fn table(keys: &[AccessKey]) -> String {
     let mut table = text::table(&["id", "name", "role", "namespaces", "limit", "state"], 0..0);
-    // The table is short, so omit the header separator.
-    table.load_preset(presets::NOTHING);
     for key in keys {
         let state = match &key.rotated_until {
             _ if key.revoked => "revoked".to_owned(),

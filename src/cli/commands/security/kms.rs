@@ -14,7 +14,7 @@ use crate::text;
 #[command(after_help = "Examples:
   atoll kms create payroll
   atoll kms list --tenant acme
-  atoll kms destroy payroll --yes")]
+  atoll kms delete payroll --yes")]
 pub(crate) struct KmsArgs {
     /// The tenant that owns the keys; only for cluster admins
     #[arg(long, global = true)]
@@ -42,8 +42,9 @@ enum KmsCommand {
         /// Name of the key
         name: KmsKeyName,
     },
-    /// Destroy a key, which makes its objects permanently unreadable
-    Destroy {
+    /// Delete a key, which makes its objects permanently unreadable
+    #[command(alias = "destroy")]
+    Delete {
         /// Name of the key
         name: KmsKeyName,
         /// Do not prompt for confirmation
@@ -56,7 +57,7 @@ enum KmsCommand {
 
 /// Runs `kms`.
 pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    if let KmsCommand::Destroy { name, yes: false } = &args.command {
+    if let KmsCommand::Delete { name, yes: false } = &args.command {
         confirm(&format!("destroying KMS key {name}"), name.as_str())?;
     }
     let client = context.connection.client()?;
@@ -78,7 +79,7 @@ pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandO
             client.enable_kms_key(tenant, name.as_str()).await?;
             show_state(name, &KmsKeyState::Enabled, context)?;
         }
-        KmsCommand::Destroy { name, .. } => {
+        KmsCommand::Delete { name, .. } => {
             client.destroy_kms_key(tenant, name.as_str()).await?;
             show_state(name, &KmsKeyState::Destroyed, context)?;
         }

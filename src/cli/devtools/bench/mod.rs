@@ -25,7 +25,7 @@ use crate::client::options::RequestOptions;
 use crate::client_command::Context;
 use crate::endpoints::BaseUrl;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::{limits, text};
+use crate::{limits, text, units};
 use driver::{Driver, Plan};
 use keys::Distribution;
 use stats::{BenchParams, BenchSummary};
@@ -42,8 +42,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
     after_help = "Examples:
   atoll bench put                                   durable writes over 64 connections
   atoll bench mixed --distribution zipfian          reads and writes with hot keys
-  atoll bench put --rate 5000 --seconds 30 --json   latencies at a fixed rate
-  atoll bench put-object --value-bytes 1048576 --endpoint http://127.0.0.1:9101
+  atoll bench put --rate 5000 --duration 30s --json latencies at a fixed rate
+  atoll bench put-object --value-size 1MiB --endpoint http://127.0.0.1:9101
                                                     1 MiB objects in the bucket \"bench\"
 
 Without --rate, each connection sends a request as soon as it receives a response (closed loop). With --rate, requests follow a fixed schedule and latency is measured from the scheduled time, which avoids coordinated omission.
@@ -68,10 +68,10 @@ pub(crate) struct BenchArgs {
     )]
     connections: u16,
     /// Duration of the measurement
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long = "duration", alias = "seconds", value_name = "DURATION", default_value = "10s", value_parser = units::as_seconds(1..=86_400))]
     seconds: u64,
     /// Duration of the warm-up before the measurement
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=3600))]
+    #[arg(long = "warm-up", alias = "warm-up-seconds", value_name = "DURATION", default_value = "1s", value_parser = units::as_seconds(0..=3600))]
     warm_up_seconds: u64,
     /// Stop after this many requests, including the warm-up
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -80,7 +80,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: Option<u32>,
     /// Size of each incompressible value. Only objects may exceed 1 MiB
-    #[arg(long, value_name = "N", default_value_t = 256)]
+    #[arg(long = "value-size", alias = "value-bytes", value_name = "SIZE", default_value_t = 256, value_parser = units::size::<u32>)]
     value_bytes: u32,
     /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000_000))]
@@ -106,8 +106,8 @@ enum OtherCommand {
         /// Number of writes
         #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..))]
         samples: u64,
-        /// Pause between writes, in milliseconds
-        #[arg(long, value_name = "N", default_value_t = 20)]
+        /// Pause between writes
+        #[arg(long = "pause", value_name = "DURATION", default_value = "20ms", value_parser = units::as_milliseconds(0..=u64::MAX))]
         pause_ms: u64,
     },
 }
@@ -153,7 +153,7 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Co
 impl BenchArgs {
     fn plan(&self, context: &Context) -> Result<Plan, CliError> {
         if self.value_bytes as usize > VALUE_BYTES_MAX && !self.mix.uses_s3() {
-            let message = format!("--value-bytes may be at most {VALUE_BYTES_MAX}, except for objects");
+            let message = format!("--value-size may be at most {VALUE_BYTES_MAX}, except for objects");
             return Err(CliError::Usage(message));
         }
         Ok(Plan {

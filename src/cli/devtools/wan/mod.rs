@@ -39,6 +39,7 @@ use serde::Serialize;
 use crate::client_command;
 use crate::connection::ConnectionArgs;
 use crate::endpoints::BaseUrl;
+use crate::units;
 
 pub(crate) use relay::{RelayOptions, WanRelay};
 pub(crate) use run::control_instructions;
@@ -134,10 +135,10 @@ struct LinkEndpointArgs {
 #[group(required = true, multiple = true)]
 struct ShapeArgs {
     /// Round-trip time; each direction adds half of it
-    #[arg(long = "rtt", value_name = "MS")]
+    #[arg(long = "rtt", value_name = "MS", value_parser = parse_delay)]
     round_trip_ms: Option<f64>,
     /// Maximum random extra delay per packet; preserves packet order
-    #[arg(long = "jitter", value_name = "MS")]
+    #[arg(long = "jitter", value_name = "MS", value_parser = parse_delay)]
     jitter_ms: Option<f64>,
     /// Percentage of packets lost in each direction
     #[arg(long = "loss", value_name = "PERCENT")]
@@ -158,4 +159,13 @@ impl WanArgs {
             Some(command) => client_command::run(connection, async |context| command.run(context).await),
         }
     }
+}
+
+/// Parses a number of milliseconds, or a duration with a unit.
+fn parse_delay(text: &str) -> Result<f64, String> {
+    if let Ok(milliseconds) = text.parse() {
+        return Ok(milliseconds);
+    }
+    let delay = units::duration(text).map_err(|error| error.to_string())?;
+    Ok(delay.as_micros() as f64 / 1000.0)
 }

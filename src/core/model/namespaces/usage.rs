@@ -180,20 +180,6 @@ impl Quota {
     }
 }
 
-/// Parses a whole number with an optional suffix of `KiB`, `MiB`, `GiB` or `TiB`.
-#[must_use]
-pub fn parse_size(text: &str) -> Option<u64> {
-    let units = [
-        ("KiB", 1 << 10),
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("TiB", 1 << 40),
-    ];
-    let with_unit = |(name, unit): (&str, u64)| Some((text.strip_suffix(name)?, unit));
-    let (number, unit) = units.into_iter().find_map(with_unit).unwrap_or((text, 1));
-    number.parse::<u64>().ok()?.checked_mul(unit)
-}
-
 /// Returns the number of bytes allowed for bookkeeping data under a quota of `quota_bytes`. The
 /// allowance applies separately to row overhead, idempotency records and conflict log entries.
 #[must_use]

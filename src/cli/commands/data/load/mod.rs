@@ -24,7 +24,7 @@ use crate::args::hint_if_terminal;
 use crate::client::Client;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::limits;
+use crate::{limits, units};
 use nodes::LoadNodes;
 use record::InputFormat;
 use shared::LoadState;
@@ -65,8 +65,8 @@ pub(crate) struct LoadArgs {
     /// application/octet-stream
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Expire the records after this many seconds
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Expire the records after this time, such as 90s or 7d
+    #[arg(long = "ttl", alias = "ttl-seconds", value_name = "DURATION", value_parser = units::as_seconds(1..=u64::MAX))]
     ttl_seconds: Option<u64>,
     /// Maximum number of retries per record after transient failures
     #[arg(
@@ -101,7 +101,7 @@ pub(crate) async fn run(mut args: LoadArgs, context: &mut Context) -> Result<Com
     interrupts.abort();
     context.show(&summary, &summary.lines().join("\n"))?;
     if summary.is_complete() && summary.counts.loaded == 0 && shared.stats.lock().input_bytes == 0 {
-        note("atoll: the input is empty: check the file or the command that wrote it");
+        note("error: the input is empty: check the file or the command that wrote it");
         return Ok(CommandOutcome::Negative);
     }
     Ok(CommandOutcome::from(summary.is_complete()))

@@ -39,9 +39,9 @@ impl LoadProgress {
     pub(crate) fn error(&self, message: &str) {
         let printed = self.errors_printed.fetch_add(1, Ordering::Relaxed);
         if printed < limits::ERRORS_PRINTED_MAX {
-            self.print(&format!("atoll: {}", text::escape_lines(message)));
+            self.print(&format!("error: {}", text::escape_lines(message)));
         } else if printed == limits::ERRORS_PRINTED_MAX {
-            self.print("atoll: further errors are only counted");
+            self.print("warning: further errors are only counted");
         }
     }
 

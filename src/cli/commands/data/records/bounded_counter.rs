@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::args::{self, IdempotencyArgs, RecordArgs};
 use crate::client_command::Context;
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome, note};
 
 /// Subcommands of `bounded-counter`.
@@ -107,10 +108,11 @@ pub(crate) async fn run(command: BoundedCommand, context: &mut Context) -> Resul
             let state = client.read_record("get", BoundedCounters, record.name(), rights.then_some("rights"));
             let Some(state) = state.await? else {
                 note(&format!(
-                    "atoll: {} has no bounded counter {:?}",
+                    "error: {} has no bounded counter {:?}",
                     record.namespace,
                     record.key.as_str()
                 ));
+                missing::explain_record(&client, record.name(), BoundedCounters).await;
                 return Ok(CommandOutcome::Negative);
             };
             state

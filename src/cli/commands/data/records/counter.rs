@@ -8,7 +8,9 @@ use serde_json::value::RawValue;
 
 use crate::args::{self, IdempotencyArgs, RecordArgs};
 use crate::client_command::Context;
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome};
+use crate::units;
 
 /// Subcommands of `counter`.
 #[derive(Debug, Subcommand)]
@@ -17,7 +19,7 @@ pub(crate) enum CounterCommand {
     #[command(after_help = "\
 Examples:
   atoll counter add visits home
-  atoll counter add limits alice --ttl-seconds 60
+  atoll counter add limits alice --ttl 60s
   atoll counter add stock bolts -12 --idempotency-key order-4711")]
     Add {
         #[command(flatten)]
@@ -25,8 +27,8 @@ Examples:
         /// Amount to add
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         n: i64,
-        /// Expire the counter after this many seconds, unless it already has a TTL
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        /// Expire the counter after this time, such as 90s or 7d, unless it already has a TTL
+        #[arg(long = "ttl", alias = "ttl-seconds", value_name = "DURATION", value_parser = units::as_seconds(1..=u64::MAX))]
         ttl_seconds: Option<u64>,
         #[command(flatten)]
         idempotency: IdempotencyArgs,
@@ -36,8 +38,9 @@ Examples:
         #[command(flatten)]
         record: RecordArgs,
     },
-    /// Reset the counter by canceling all updates that the endpoint's region has seen
-    Reset {
+    /// Delete the counter by canceling all updates that the endpoint's region has seen
+    #[command(alias = "reset")]
+    Delete {
         #[command(flatten)]
         record: RecordArgs,
     },
@@ -77,15 +80,18 @@ pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Resul
             added.await.map_err(|error| args::with_retry_hint(error, &key))?
         }
         CounterCommand::Get { record } => {
-            let value = client.read_record("get", Counters, record.name(), None);
+            let value = client.read_record::<CounterValue>("get", Counters, record.name(), None);
             let Some(value) = value.await? else {
                 return Ok(CommandOutcome::Negative);
             };
+            if value.value.as_ref().is_some_and(|number| number.get() == "0") {
+                missing::explain_record(&client, record.name(), Counters).await;
+            }
             value
         }
-        CounterCommand::Reset { record } => {
+        CounterCommand::Delete { record } => {
             let receipt = client
-                .write_record("reset", Counters, record.name(), None)
+                .write_record("delete", Counters, record.name(), None)
                 .await?;
             context.show_if_json(&receipt)?;
             return Ok(CommandOutcome::Success);

@@ -7,8 +7,9 @@ use serde_json::json;
 
 use crate::args::RecordArgs;
 use crate::client_command::Context;
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::text;
+use crate::{text, units};
 
 /// Subcommands of `flag`.
 #[derive(Debug, Subcommand)]
@@ -29,8 +30,8 @@ pub(crate) enum FlagCommand {
 pub(crate) struct WriteArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// Expire the flag after this many seconds
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Expire the flag after this time, such as 90s or 7d
+    #[arg(long = "ttl", alias = "ttl-seconds", value_name = "DURATION", value_parser = units::as_seconds(1..=u64::MAX))]
     ttl_seconds: Option<u64>,
 }
 
@@ -64,7 +65,8 @@ async fn get(record: &RecordArgs, context: &mut Context) -> Result<CommandOutcom
     let flag: Option<Flag> = client.read_record("get", Flags, record.name(), None).await?;
     let Some(flag) = flag else {
         let key = text::escape(record.key.as_str());
-        note(&format!("atoll: no flag \"{key}\" in {}", record.namespace));
+        note(&format!("error: no flag \"{key}\" in {}", record.namespace));
+        missing::explain_record(&client, record.name(), Flags).await;
         return Ok(CommandOutcome::Negative);
     };
     context.show(&flag, if flag.enabled { "enabled" } else { "disabled" })?;

@@ -3,13 +3,14 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use atoll_client::node::types::{RegisterResponse, RegisterValue, Siblings};
+use atoll_client::node::types::{RecordKind, RegisterResponse, RegisterValue, Siblings};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
 use crate::args::RecordArgs;
 use crate::client_command::Context;
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::output::replacement_options;
 use crate::text;
@@ -58,7 +59,8 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandO
     }
     match response {
         None => {
-            note(&format!("atoll: no register \"{key}\" in {namespace}"));
+            note(&format!("error: no register \"{key}\" in {namespace}"));
+            missing::explain_record(&client, args.record.name(), RecordKind::Registers).await;
             Ok(CommandOutcome::Negative)
         }
         Some(RegisterResponse::Value(value)) => {
@@ -71,7 +73,7 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandO
         }
         Some(RegisterResponse::Siblings(siblings)) => {
             if let Some(error) = &siblings.merge_error {
-                note(&format!("atoll: {}", text::escape(&error.detail)));
+                note(&format!("error: {}", text::escape(&error.detail)));
             }
             if context.connection.json {
                 context.output.json(&siblings)?;
@@ -85,7 +87,7 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandO
 
 fn describe_siblings(key: &str, siblings: &Siblings) -> String {
     format!(
-        "atoll: register \"{key}\" has {} concurrent versions\n\
+        "error: register \"{key}\" has {} concurrent versions\n\
          hint: show them with --json; resolve them with `atoll put … --context {}`",
         siblings.siblings.len(),
         text::escape(&siblings.context)

@@ -12,9 +12,10 @@ use serde_json::value::RawValue;
 
 use crate::args::{RecordArgs, ValueSource, parse_sub_key};
 use crate::client_command::Context;
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::pages::Paginator;
-use crate::text;
+use crate::{text, units};
 
 /// Number of characters of an invalid value that its error message shows.
 const VALUE_CHARS_SHOWN: usize = 60;
@@ -44,8 +45,9 @@ pub(crate) enum MapCommand {
         #[arg(required = true, value_parser = parse_sub_key, allow_negative_numbers = true)]
         fields: Vec<SubKey>,
     },
-    /// Drop the whole map; fields written concurrently in other regions remain
-    Drop {
+    /// Delete the whole map; fields written concurrently in other regions remain
+    #[command(alias = "drop")]
+    Delete {
         #[command(flatten)]
         record: RecordArgs,
     },
@@ -64,8 +66,8 @@ pub(crate) struct MapSetArgs {
     /// The value as JSON; `-` reads it from stdin, `@FILE` from a file
     #[arg(allow_negative_numbers = true)]
     value: OsString,
-    /// Expire the field after this many seconds
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Expire the field after this time, such as 90s or 7d
+    #[arg(long = "ttl", alias = "ttl-seconds", value_name = "DURATION", value_parser = units::as_seconds(1..=u64::MAX))]
     ttl_seconds: Option<u64>,
 }
 
@@ -122,9 +124,10 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Co
                 let key = text::escape(record.key.as_str());
                 let field = text::escape(field.as_str());
                 note(&format!(
-                    "atoll: no field \"{field}\" in map \"{key}\" of {}",
+                    "error: no field \"{field}\" in map \"{key}\" of {}",
                     record.namespace
                 ));
+                missing::explain_record(&client, record.name(), Maps).await;
                 return Ok(CommandOutcome::Negative);
             };
             context.output.json(&value)?;
@@ -141,9 +144,9 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Co
             }
             Ok(CommandOutcome::Success)
         }
-        MapCommand::Drop { record } => {
+        MapCommand::Delete { record } => {
             let client = context.connection.client()?;
-            let receipt = client.write_record("drop", Maps, record.name(), None).await?;
+            let receipt = client.write_record("delete", Maps, record.name(), None).await?;
             context.show_if_json(&receipt)?;
             Ok(CommandOutcome::Success)
         }
@@ -184,6 +187,9 @@ async fn fields(args: FieldsArgs, context: &mut Context) -> Result<CommandOutcom
         let page: FieldsPage = client
             .parts_page("list the fields of", Maps, args.record.name(), &query)
             .await?;
+        if page.fields.is_empty() && query.after.is_none() {
+            missing::explain_record(&client, args.record.name(), Maps).await;
+        }
         for (field, value) in &page.fields {
             if context.connection.json {
                 context.output.json(&Field { field, value })?;

@@ -24,7 +24,7 @@ pub(crate) enum RecordCommand {
     Get(get::GetArgs),
     /// Delete a register
     Delete(delete::DeleteArgs),
-    /// Add to, read or reset a counter
+    /// Add to, read or delete a counter
     #[command(subcommand)]
     Counter(counter::CounterCommand),
     /// Change or read a counter that never drops below its floor

@@ -10,6 +10,7 @@ use crate::args::{RecordArgs, ValueSource};
 use crate::client_command::Context;
 use crate::commands::data::records::get::write_file;
 use crate::error::{CliError, CommandOutcome};
+use crate::units;
 
 /// Arguments of `put`.
 #[derive(Debug, Args)]
@@ -18,7 +19,7 @@ Examples:
   atoll put packages vim 9.1
   atoll put assets logo.png @logo.png --content-type image/png
   date | atoll put facts now -
-  atoll put sessions abc '{\"user\":1}' --content-type application/json --ttl-seconds 3600")]
+  atoll put sessions abc '{\"user\":1}' --content-type application/json --ttl 1h")]
 pub(crate) struct PutArgs {
     #[command(flatten)]
     record: RecordArgs,
@@ -30,8 +31,8 @@ pub(crate) struct PutArgs {
     /// application/octet-stream]
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Expire the register after this many seconds
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Expire the register after this time, such as 90s or 7d
+    #[arg(long = "ttl", alias = "ttl-seconds", value_name = "DURATION", value_parser = units::as_seconds(1..=u64::MAX))]
     ttl_seconds: Option<u64>,
     /// Replace exactly the concurrent versions that `get` showed with this context
     #[arg(long, value_name = "CONTEXT")]

@@ -12,11 +12,12 @@ use tokio::io::BufReader;
 use crate::args::{RecordArgs, hint_if_terminal, parse_sub_key};
 use crate::client::Client;
 use crate::client_command::Context;
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome};
 use crate::limits::MEMBER_BATCH_BYTES_MAX;
 use crate::lines::LineReader;
 use crate::pages::Paginator;
-use crate::text;
+use crate::{text, units};
 
 /// Subcommands of `set`.
 #[derive(Debug, Subcommand)]
@@ -29,18 +30,19 @@ Examples:
     Add {
         #[command(flatten)]
         args: SetChangeArgs,
-        /// Expire the members after this many seconds
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        /// Expire the members after this time, such as 90s or 7d
+        #[arg(long = "ttl", alias = "ttl-seconds", value_name = "DURATION", value_parser = units::as_seconds(1..=u64::MAX))]
         ttl_seconds: Option<u64>,
     },
     /// Remove members
     Remove(SetChangeArgs),
-    /// Drop the whole set; members written concurrently in other regions remain
-    Drop {
+    /// Delete the whole set; members written concurrently in other regions remain
+    #[command(alias = "drop")]
+    Delete {
         #[command(flatten)]
         record: RecordArgs,
     },
-    /// List the members in byte order, one per line, escaped as keys are by `atoll keys`
+    /// List the members in byte order, one per line, escaped as keys are by `atoll list`
     Members(MembersArgs),
     /// Check whether the set contains a member; prints true (exit code 0) or false (exit code 1)
     Contains {
@@ -109,9 +111,9 @@ pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<Co
     match command {
         SetCommand::Add { args, ttl_seconds } => change(args, Direction::Add { ttl_seconds }, context).await,
         SetCommand::Remove(args) => change(args, Direction::Remove, context).await,
-        SetCommand::Drop { record } => {
+        SetCommand::Delete { record } => {
             let client = context.connection.client()?;
-            let receipt = client.write_record("drop", Sets, record.name(), None).await?;
+            let receipt = client.write_record("delete", Sets, record.name(), None).await?;
             context.show_if_json(&receipt)?;
             Ok(CommandOutcome::Success)
         }
@@ -136,6 +138,9 @@ async fn members(args: MembersArgs, context: &mut Context) -> Result<CommandOutc
         let page: MembersPage = client
             .parts_page("list the members of", Sets, args.record.name(), &query)
             .await?;
+        if page.members.is_empty() && query.after.is_none() {
+            missing::explain_record(&client, args.record.name(), Sets).await;
+        }
         for member in &page.members {
             if context.connection.json {
                 context.output.json(member)?;

@@ -18,7 +18,7 @@ use crate::endpoints::SurveyArgs;
 use crate::error::{CliError, CommandOutcome};
 use crate::progress::{PollPace, Poller};
 use crate::survey::{self, NodeQueryResult, SurveyTarget};
-use crate::text;
+use crate::{text, units};
 use compare::{DigestComparison, Verdict, compare};
 
 /// Time for which equal regions can confirm their object data without `--wait`. The exposure is
@@ -44,8 +44,8 @@ Exits with 0 only if all regions responded, are equal and report no missing obje
 pub(crate) struct DigestArgs {
     #[command(flatten)]
     survey: SurveyArgs,
-    /// Poll until the regions are equal and have all object data, for at most this many seconds
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    /// Poll until the regions are equal and have all object data, for at most this long, such as 2m
+    #[arg(long, value_name = "DURATION", value_parser = units::as_seconds(1..=86_400))]
     wait: Option<u64>,
 }
 

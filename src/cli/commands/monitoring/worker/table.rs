@@ -18,9 +18,6 @@ pub(super) fn render(node: &Workers, is_expanded: bool) -> String {
     let mut workers: Vec<_> = node.workers.iter().collect();
     workers.sort_by_key(|&worker| &worker.name);
     let mut table = text::table(&HEADER, 2..HEADER.len());
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 1));
-    }
     let is_collapsed = |worker: &WorkerStatus| {
         let is_healthy = worker.state == WorkerState::Running && worker.consecutive_failures == 0;
         !is_expanded && is_healthy && worker.path != worker.name

@@ -28,7 +28,7 @@ use crate::commands::s3::lock::ObjectLockArgs;
 use crate::connection::ConnectionArgs;
 use crate::endpoints::BaseUrl;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::{limits, text};
+use crate::{limits, text, units};
 use checksum::{Checksum, ChecksumKind};
 use transfer::{Transfer, TransferredObject};
 
@@ -119,7 +119,7 @@ enum S3Command {
     /// Download objects to a file, a directory or stdout
     Get(get::ObjectGetArgs),
     /// List objects
-    #[command(visible_alias = "ls")]
+    #[command(alias = "ls")]
     List {
         /// BUCKET, or BUCKET/PREFIX
         place: ObjectName,
@@ -139,11 +139,12 @@ enum S3Command {
         /// BUCKET/KEY
         object: ObjectName,
         /// Number of days for which the object stays readable
-        #[arg(long, value_name = "N", default_value_t = 1)]
+        #[arg(long, value_name = "DAYS", default_value_t = 1, value_parser = units::days::<u32>)]
         days: u32,
     },
     /// Delete objects
-    Rm {
+    #[command(alias = "rm")]
+    Delete {
         /// BUCKET/KEY
         object: ObjectName,
         /// Delete all objects under KEY/, or all objects in the bucket if no key is given
@@ -153,13 +154,41 @@ enum S3Command {
     /// Copy objects on the server without downloading them
     Cp {
         /// BUCKET/KEY
+        #[arg(value_parser = parse_copy_argument)]
         from: ObjectName,
         /// BUCKET/KEY; if it ends with a slash, the source's base name is appended
+        #[arg(value_parser = parse_copy_argument)]
         to: ObjectName,
         /// Copy all objects under KEY/
         #[arg(long, short)]
         recursive: bool,
     },
+}
+
+const COPY_ADVICE: &str = "`object cp` copies between buckets; upload with `atoll object put FILE \
+     BUCKET/KEY`, and download with `atoll object get BUCKET/KEY FILE`";
+
+/// Parses an object name, and rejects text that can only be a local path.
+fn parse_copy_argument(text: &str) -> Result<ObjectName, String> {
+    if text.starts_with(['/', '.', '~', '-']) {
+        return Err(format!("this is a local path\nhint: {COPY_ADVICE}"));
+    }
+    text.parse::<ObjectName>().map_err(|error| error.to_string())
+}
+
+/// Adds advice to the error of a copy whose bucket may have been meant as a relative path.
+fn explain_copy_error(error: CliError) -> CliError {
+    match &error {
+        CliError::Client(ClientError::Rejected { problem, .. })
+            if matches!(
+                problem.code.as_str(),
+                "NoSuchBucket" | "InvalidBucketName" | "InvalidArgument"
+            ) =>
+        {
+            CliError::Input(format!("{error}\nhint: {COPY_ADVICE}"))
+        }
+        _ => error,
+    }
 }
 
 /// Runs `object`.
@@ -194,7 +223,7 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Comma
             s3.restore(require_key(&object)?, days).await?;
             Ok(CommandOutcome::Success)
         }
-        S3Command::Rm { object, recursive } => {
+        S3Command::Delete { object, recursive } => {
             if !recursive {
                 s3.delete(require_key(&object)?).await?;
                 return Ok(CommandOutcome::Success);
@@ -206,8 +235,13 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Comma
         }
         S3Command::Cp { from, to, recursive } => {
             if !recursive {
+                if from.key.is_empty() && Path::new(&from.bucket).exists() {
+                    let message = format!("{} is a local path\nhint: {COPY_ADVICE}", from.bucket);
+                    return Err(CliError::Usage(message));
+                }
                 let from = require_key(&from)?;
-                s3.copy(from, &copy_destination(to, from)).await?;
+                let copied = s3.copy(from, &copy_destination(to, from)).await;
+                copied.map_err(|error| explain_copy_error(error.into()))?;
                 return Ok(CommandOutcome::Success);
             }
             let from = into_prefix(from);
@@ -219,7 +253,7 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Comma
                 };
                 s3.copy(object, &copied).await
             });
-            Box::pin(copying).await
+            Box::pin(copying).await.map_err(explain_copy_error)
         }
     }
 }
@@ -351,7 +385,7 @@ fn copy_destination(mut to: ObjectName, from: &ObjectName) -> ObjectName {
 }
 
 fn report_not_found(object: &ObjectName) -> CommandOutcome {
-    note(&format!("atoll: no object {}", text::escape(&object.to_string())));
+    note(&format!("error: no object {}", text::escape(&object.to_string())));
     CommandOutcome::Negative
 }
 

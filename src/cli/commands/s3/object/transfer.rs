@@ -149,7 +149,7 @@ impl<'a> Transfer<'a> {
             context.output.line(&totals.text(started.elapsed()))?;
         }
         if totals.objects + totals.unchanged == 0 {
-            note("atoll: found no objects or files under that name");
+            note("error: found no objects or files under that name");
             return Ok(CommandOutcome::Negative);
         }
         Ok(CommandOutcome::Success)

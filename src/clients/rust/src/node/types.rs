@@ -11,16 +11,22 @@ use super::{BufferedResponse, ClientError, RequestPath, escape};
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum RecordKind {
     /// Raw bytes.
+    #[cfg_attr(feature = "clap", value(name = "register", alias = "registers"))]
     Registers,
     /// Numbers.
+    #[cfg_attr(feature = "clap", value(name = "counter", alias = "counters"))]
     Counters,
     /// Sets of strings.
+    #[cfg_attr(feature = "clap", value(name = "set", alias = "sets"))]
     Sets,
     /// Maps with JSON values.
+    #[cfg_attr(feature = "clap", value(name = "map", alias = "maps"))]
     Maps,
     /// Boolean flags.
+    #[cfg_attr(feature = "clap", value(name = "flag", alias = "flags"))]
     Flags,
     /// Numbers that never drop below a floor.
+    #[cfg_attr(feature = "clap", value(name = "bounded-counter", aliases = ["bounded-counters", "bounded_counter"]))]
     BoundedCounters,
 }
 

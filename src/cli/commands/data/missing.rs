@@ -1,0 +1,102 @@
+//! Hints for reads that found nothing because of a misspelled namespace or the wrong record type.
+//!
+//! Every namespace exists implicitly, and each type has its own keys, so a node cannot reject either
+//! mistake. The lookups are best-effort and never change the result of a command.
+
+use std::time::Duration;
+
+use atoll_client::node::types::{PageQuery, RecordKind, RecordName};
+use clap::ValueEnum as _;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::client::Client;
+use crate::commands::data::keys::KeyEntry;
+use crate::error::note;
+use crate::text;
+
+/// Maximum delay that each lookup adds to a command.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of edits between a misspelled name and the suggested name.
+const EDITS_MAX: usize = 2;
+
+/// Prints a hint if the key exists only with other types than `kind`, or if the namespace is unused.
+pub(crate) async fn explain_record(client: &Client, record: RecordName<'_>, kind: RecordKind) {
+    let mut found = first_keys(client, record.namespace, Some(record.key)).await;
+    found.retain(|(_, key)| key == record.key);
+    if found.iter().any(|(other, _)| *other == kind) {
+        return;
+    }
+    let Some((other, _)) = found.first() else {
+        return explain_namespace(client, record.namespace).await;
+    };
+    let command = match other {
+        RecordKind::Registers => "get",
+        RecordKind::Counters => "counter get",
+        RecordKind::Sets => "set members",
+        RecordKind::Maps => "map fields",
+        RecordKind::Flags => "flag get",
+        RecordKind::BoundedCounters => "bounded-counter get",
+    };
+    let key = text::escape(record.key);
+    let name = type_name(*other);
+    note(&format!(
+        "hint: \"{key}\" is a {name}; read it with `atoll {command}`"
+    ));
+}
+
+/// Prints a hint after an empty listing if other types have keys, or if the namespace is unused.
+pub(crate) async fn explain_listing(client: &Client, namespace: &str, prefix: Option<&str>) {
+    let found = first_keys(client, namespace, prefix).await;
+    if found.is_empty() {
+        return explain_namespace(client, namespace).await;
+    }
+    let flags = found
+        .iter()
+        .map(|(kind, _)| format!("--type {}", type_name(*kind)));
+    let flags = flags.collect::<Vec<_>>().join(" or ");
+    note(&format!(
+        "hint: {namespace} has other types of records; list them with {flags}"
+    ));
+}
+
+/// Prints a hint if the namespace is unused, with the most similar name that is in use.
+pub(crate) async fn explain_namespace(client: &Client, namespace: &str) {
+    let Ok(Ok(list)) = timeout(LOOKUP_TIMEOUT, Box::pin(client.namespaces())).await else {
+        return;
+    };
+    if namespace.ends_with('/') || list.namespaces.iter().any(|name| name == namespace) {
+        return;
+    }
+    let distances = list
+        .namespaces
+        .iter()
+        .map(|name| (strsim::osa_distance(name, namespace), name));
+    let advice = match distances.min() {
+        Some((edits, name)) if edits <= EDITS_MAX => format!("did you mean {}?", text::escape(name)),
+        _ => "see `atoll namespace list`".to_owned(),
+    };
+    note(&format!("hint: found no namespace named {namespace}; {advice}"));
+}
+
+/// Returns the first key with `prefix` of each type that has one.
+async fn first_keys(client: &Client, namespace: &str, prefix: Option<&str>) -> Vec<(RecordKind, String)> {
+    let query = &PageQuery {
+        prefix,
+        after: None,
+        limit: 1,
+    };
+    let lookups = RecordKind::value_variants().iter().map(|&kind| async move {
+        let page = client.keys_page(namespace, kind, query).await.ok()?;
+        let entry: KeyEntry = serde_json::from_str(page.keys.first()?.get()).ok()?;
+        Some((kind, entry.key))
+    });
+    let found = timeout(LOOKUP_TIMEOUT, join_all(lookups)).await;
+    found.unwrap_or_default().into_iter().flatten().collect()
+}
+
+/// Returns the value of `--type` that selects `kind`.
+fn type_name(kind: RecordKind) -> String {
+    kind.plural().trim_end_matches('s').replace('_', "-")
+}

@@ -82,6 +82,10 @@ pub enum ConditionKey {
     LockLegalHold,
     /// The storage class that the request sets.
     StorageClass,
+    /// `AWS` for Signature Version 2, or `AWS4-HMAC-SHA256`. Requires feature level 3.
+    SignatureVersion,
+    /// `REST-HEADER`, `REST-QUERY-STRING` or `POST`. Requires feature level 3.
+    AuthType,
 }
 
 impl ConditionKey {
@@ -140,6 +144,8 @@ impl ConditionKey {
             ("s3:object-lock-retain-until-date", _) => (Self::LockRetainUntilDate, &[Date]),
             ("s3:object-lock-remaining-retention-days", _) => (Self::LockRemainingDays, &[Numeric]),
             ("s3:object-lock-legal-hold", _) => (Self::LockLegalHold, &[Text]),
+            ("s3:signatureversion", _) => (Self::SignatureVersion, &[Text]),
+            ("s3:authtype", _) => (Self::AuthType, &[Text]),
             ("s3:versionid", _) => (Self::VersionId, &[Text]),
             ("s3:requestobjecttagkeys", _) => (Self::RequestObjectTagKeys, &[Text]),
             _ => return None,
@@ -258,6 +264,10 @@ impl PolicyCondition {
 
     pub(super) fn checks_new_object(&self) -> bool {
         self.key.describes_new_object()
+    }
+
+    pub(super) fn checks_signature(&self) -> bool {
+        matches!(self.key, ConditionKey::SignatureVersion | ConditionKey::AuthType)
     }
 
     /// Returns whether the condition limits access to specific clients, using an attribute that

@@ -371,6 +371,14 @@ impl Policy {
         conditions.any(PolicyCondition::checks_new_object)
     }
 
+    /// Returns whether a condition tests how the request is signed. Nodes below feature level 3
+    /// cannot parse such a policy.
+    #[must_use]
+    pub fn checks_signature(&self) -> bool {
+        let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
+        conditions.any(PolicyCondition::checks_signature)
+    }
+
     /// Returns the tenants that the policy names as principals.
     pub fn tenants(&self) -> impl Iterator<Item = Tenant> + '_ {
         let principals = self

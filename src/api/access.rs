@@ -113,7 +113,7 @@ fn denial(
     }
     let required = required.name();
     let actual = caller.grant.role.name();
-    let Some(id) = caller.principal.username() else {
+    let Some(id) = caller.grant.username(caller.principal) else {
         let hint = match headers.get(header::AUTHORIZATION) {
             Some(_) => {
                 "this node cannot verify access keys because it has no auth.key; copy that file \
@@ -240,9 +240,13 @@ const AUTH_KEY_MISSING: &str = "this cluster uses access keys, but this node has
 
 /// Parses an `Authorization` header of the form `Bearer ID.SECRET`.
 pub(super) fn bearer(value: &HeaderValue) -> Option<(&str, &str)> {
-    let (scheme, key) = value.to_str().ok()?.split_once(' ')?;
-    let parts = key.trim_start().split_once('.');
-    parts.filter(|_| scheme.eq_ignore_ascii_case("Bearer"))
+    bearer_token(value)?.split_once('.')
+}
+
+/// Returns the whole token in an `Authorization` header. A token contains at least one dot.
+pub(super) fn bearer_token(value: &HeaderValue) -> Option<&str> {
+    let (scheme, token) = str::from_utf8(value.as_bytes()).ok()?.split_once(' ')?;
+    (scheme.eq_ignore_ascii_case("Bearer") && token.contains('.')).then_some(token.trim_start())
 }
 
 /// Checks the credentials of a long-running request again, and returns their current grant. Does
@@ -254,7 +258,7 @@ pub(super) fn reauthenticate(
 ) -> Result<Grant, Problem> {
     let access = &security.access;
     let now = security.clock.now();
-    let (_, secret) = authorization.and_then(bearer).unwrap_or_default();
+    let token = authorization.and_then(bearer_token).unwrap_or_default();
     let grant = match (caller.principal, &caller.session) {
         (Principal::Key(_) | Principal::User(_), _) if !security.authorizer.can_validate_keys() => {
             return Err(Problem::unavailable(
@@ -262,7 +266,10 @@ pub(super) fn reauthenticate(
             ));
         }
         (_, Some(session)) => Verified::session(security, session).map(|verified| verified.caller.grant),
-        (Principal::Key(id), None) => access.authenticate(id, secret, now).map(|holder| holder.grant),
+        (Principal::Key(id), None) => id
+            .secret_in(token)
+            .and_then(|secret| access.authenticate(id, secret, now))
+            .map(|holder| holder.grant),
         _ => access.anonymous_role().map(Grant::for_role),
     };
     grant.ok_or_else(|| {

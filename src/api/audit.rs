@@ -175,9 +175,16 @@ impl AuditedRequest {
             .map(|line| String::from_utf8_lossy(line.as_bytes()))
             .collect::<Vec<_>>()
             .join(", ");
+        let subject = match principal {
+            Principal::Key(id) => security
+                .access
+                .grant_of(id)
+                .and_then(|grant| Some(grant.chosen_id?.to_string())),
+            _ => user.map(|user| format!("{}:{}", user.provider, user.subject)),
+        };
         let call = AuditCall {
             who: caller,
-            subject: user.map(|user| format!("{}:{}", user.provider, user.subject)),
+            subject,
             name,
             tenant: tenant.flatten(),
             address,
@@ -268,10 +275,11 @@ impl AuditedRequest {
         let is_plausible_id = (1..=limits::AUDIT_CLAIMED_KEY_BYTES_MAX).contains(&id.len())
             && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
         self.call.claimed_key = is_plausible_id.then(|| id.to_owned());
-        if let Some(id) = AccessKeyId::parse(id)
-            && let Some((_, tenant)) = security.access.name_of(id)
+        if let Some(canonical) = AccessKeyId::resolve(id)
+            && let Some((_, tenant)) = security.access.name_of(canonical)
         {
-            self.client = ThrottleClient::Claiming(id, tenant);
+            self.call.claimed_key = Some(id.to_owned());
+            self.client = ThrottleClient::Claiming(canonical, tenant);
         }
     }
 
@@ -492,7 +500,7 @@ fn describe_call(
 }
 
 /// Builds the resource name for the audit log by joining the canonically encoded path parameters
-/// with slashes. An invalid access key ID is redacted because it may be a secret pasted by mistake.
+/// with slashes. A key appears as its canonical ID, because the path may contain a pasted secret.
 fn resource(route: &RouteMatch<'_>) -> String {
     let is_key_path = route.endpoint.path.starts_with("/v1/cluster/keys/");
     let names = route
@@ -501,7 +509,9 @@ fn resource(route: &RouteMatch<'_>) -> String {
         .take(route.endpoint.param_count)
         .copied()
         .map(|name| match path::decode(name) {
-            Ok(id) if is_key_path && AccessKeyId::parse(&id).is_none() => "?".to_owned(),
+            Ok(id) if is_key_path => {
+                AccessKeyId::resolve(&id).map_or_else(|| "?".to_owned(), |id| id.to_string())
+            }
             Ok(name) => name.replace('%', "%25").replace('/', "%2F"),
             Err(_) => "?".to_owned(),
         });

@@ -147,7 +147,7 @@ pub(super) async fn authenticate(
     // Without `auth.key` the node cannot verify credentials, so they grant no extra access.
     if let Some(auth_key) = security.auth_key() {
         if let Some(authorization) = authorization {
-            let token = access::bearer(authorization).ok_or_else(|| {
+            let token = access::bearer_token(authorization).ok_or_else(|| {
                 Problem::unauthenticated(format!(
                     "the Authorization header does not contain an access key: {CREDENTIALS_HINT}"
                 ))
@@ -164,17 +164,22 @@ pub(super) async fn authenticate(
     access::verify_anonymous(security, headers)
 }
 
-/// Verifies a bearer token that has been split at its first dot.
+/// Verifies a bearer token.
 pub(super) async fn verify_token(
     security: &Security,
     auth_key: &AuthKey,
-    (name, secret): (&str, &str),
+    token: &str,
 ) -> Result<Verified, Problem> {
-    let Some(id) = AccessKeyId::parse(name) else {
-        return Box::pin(verify_session_token(security, auth_key, (name, secret))).await;
+    let Some((first, _)) = AccessKeyId::candidates(token).next() else {
+        let parts = token.split_once('.').unwrap_or_default();
+        return Box::pin(verify_session_token(security, auth_key, parts)).await;
     };
-    let lookup = || security.access.authenticate(id, secret, security.clock.now());
-    let holder = find_key(security, id, lookup).await?.ok_or_else(|| {
+    let lookup = || {
+        let now = security.clock.now();
+        AccessKeyId::candidates(token)
+            .find_map(|(id, secret)| Some((id, security.access.authenticate(id, secret, now)?)))
+    };
+    let (id, holder) = find_key(security, first, lookup).await?.ok_or_else(|| {
         // Do not reveal whether the ID or the secret is wrong.
         Problem::unauthenticated(
             "the access key is unknown or no longer valid: check the key (`atoll key list`), or \

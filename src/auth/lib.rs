@@ -288,6 +288,22 @@ impl AuthKey {
         result
     }
 
+    /// Gives each secret of `key` the ciphertext of the same secret in `other`, so that the records
+    /// can be compared and merged. Each import of a secret produces a different ciphertext.
+    pub fn reuse_ciphertexts(&self, id: AccessKeyId, key: &mut AccessKeyRecord, other: &AccessKeyRecord) {
+        for known in &other.secrets {
+            let Some(fingerprint) = self.open(id, &known.sealed) else {
+                continue;
+            };
+            for secret in &mut key.secrets {
+                let is_same = |text: &str| self.matches_fingerprint(text, &fingerprint);
+                if self.reveal(id, &secret.sealed, is_same) == Some(true) {
+                    secret.sealed = known.sealed.clone();
+                }
+            }
+        }
+    }
+
     /// Checks `secret` against a fingerprint in constant time.
     pub fn matches_fingerprint(&self, secret: &str, fingerprint: &SecretFingerprint) -> bool {
         hmac::verify(

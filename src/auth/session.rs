@@ -31,7 +31,7 @@ pub enum Parent {
     Key {
         id: AccessKeyId,
         /// Ensures that rotating a stolen secret also invalidates everything obtained with it. The
-        /// hash is safe to expose, because the secret has 256 random bits.
+        /// hash reveals no more about the secret than a request signature does.
         secret_hash: [u8; 32],
     },
     Operator,

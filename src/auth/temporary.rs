@@ -21,7 +21,7 @@ use crate::session::{Parent, Session, SessionOrigin};
 use crate::{ANONYMOUS_SECRET, AuthKey, Version};
 
 /// Access key ID prefix reserved for temporary credentials.
-pub const ID_PREFIX: &str = "temp";
+const ID_PREFIX: &str = "temp";
 /// Session name of the credentials in a link.
 pub const LINK_SESSION: &str = "presigned-link";
 const FORMAT: u8 = 2;

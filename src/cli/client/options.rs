@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::limits::REQUEST_TIMEOUT_MS_MAX;
+use atoll_core::model::security::AccessKeyId;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
@@ -96,6 +97,17 @@ impl BearerKey {
         self.0.split_once('.').expect("a key always contains a dot")
     }
 
+    /// Returns whether this is an access key, as opposed to a session or login.
+    pub(crate) fn is_access_key(&self) -> bool {
+        AccessKeyId::candidates(&self.0).next().is_some()
+    }
+
+    /// Returns whether [`Self::parts`] can sign S3 requests. Only a node can split an imported key
+    /// that contains several dots.
+    pub(crate) fn can_sign(&self) -> bool {
+        self.is_access_key() && !self.parts().1.contains('.')
+    }
+
     /// Returns the value of the `Authorization` header.
     pub(crate) fn authorization(&self) -> String {
         format!("Bearer {}", self.0)
@@ -104,6 +116,13 @@ impl BearerKey {
     /// Extracts an `ID.SECRET` key from pasted text. Ignores surrounding quotes, byte order marks
     /// and words such as `Bearer`. Returns `None` unless the text contains exactly one key.
     pub(crate) fn parse(text: &str) -> Option<Self> {
+        // An imported key may contain any punctuation, so it is taken verbatim.
+        let line = text.trim();
+        let is_decorated = line.split('.').next()?.contains(['"', '\'', '`', '=']);
+        if !is_decorated && !line.contains(char::is_control) && AccessKeyId::candidates(line).next().is_some()
+        {
+            return Some(Self(line.to_owned()));
+        }
         let is_key_char = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         let words = text.split(|letter: char| !is_key_char(letter));
         let mut keys = words.filter(|word| word.contains('.'));

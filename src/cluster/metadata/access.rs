@@ -298,12 +298,17 @@ impl AccessCatalog {
         let Some(auth_key) = &self.rules.auth_key else {
             return Ok((None, false));
         };
-        let mut recorded = Vec::new();
+        let mut recorded: Vec<AccessKeyRecord> = Vec::new();
         let mut needs_rewrite = false;
         for version in row.versions() {
             let content = version.content.as_ref();
             match content.map(|content| auth_key.verify(id, &content.payload)) {
-                Some(Ok(key)) => recorded.push(key),
+                Some(Ok(mut key)) => {
+                    if let Some(first) = recorded.first() {
+                        auth_key.reuse_ciphertexts(id, &mut key, first);
+                    }
+                    recorded.push(key);
+                }
                 // Keys are never legitimately deleted.
                 Some(Err(RecordError::Forged)) | None => needs_rewrite = true,
                 Some(Err(error)) => return Err(error),

@@ -152,8 +152,11 @@ impl Authorizer {
             return Ok(());
         };
         let role = permission.role().name();
+        let id = grant
+            .and_then(|grant| grant.username(principal))
+            .unwrap_or_default();
         Err(match principal {
-            Principal::Key(id) => RequestError::NotAllowed(format!(
+            Principal::Key(_) => RequestError::NotAllowed(format!(
                 "access key {id} does not allow {permission} on this resource: it requires the \
                  role {role} and, if the key has a policy, a statement that allows it"
             )),

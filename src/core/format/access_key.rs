@@ -12,6 +12,8 @@ use crate::model::records::{RecordId, RecordType};
 use crate::model::security::{AccessKeyId, AccessKeyRecord, RevocationScope};
 
 const FORMAT: u8 = 1;
+/// A key followed by its chosen ID. Requires feature level 3.
+const FORMAT_WITH_ID: u8 = 2;
 const REVOCATIONS_PREFIX: &str = "revoked-sessions:";
 
 /// The contents of an access key record, or of the session token of temporary credentials.
@@ -84,7 +86,10 @@ pub fn is_key(record: &RecordId) -> bool {
 /// Serializes an access key, prefixed with the format version.
 #[must_use]
 pub fn encode(key: &AccessKeyRecord) -> Vec<u8> {
-    codec::encode_versioned(FORMAT, key)
+    match &key.grant.chosen_id {
+        Some(id) => codec::encode_versioned(FORMAT_WITH_ID, &(key, id.to_string())),
+        None => codec::encode_versioned(FORMAT, key),
+    }
 }
 
 /// Parses the output of [`encode`].
@@ -93,7 +98,16 @@ pub fn encode(key: &AccessKeyRecord) -> Vec<u8> {
 /// [`DecodeError`] if the bytes are malformed or use a newer format. The caller must then reject
 /// the key.
 pub fn decode(bytes: &[u8]) -> Result<AccessKeyRecord, DecodeError> {
-    codec::decode_versioned("an access key", FORMAT, bytes)
+    const SUBJECT: &str = "an access key";
+    let Some(bytes) = bytes.strip_prefix(&[FORMAT_WITH_ID]) else {
+        return codec::decode_versioned(SUBJECT, FORMAT, bytes);
+    };
+    let (mut key, id): (AccessKeyRecord, String) = codec::decode(SUBJECT, bytes)?;
+    let id = id
+        .parse()
+        .map_err(|_| DecodeError::new(SUBJECT, "its ID is invalid"))?;
+    key.grant.chosen_id = Some(id);
+    Ok(key)
 }
 
 #[cfg(test)]
@@ -117,6 +131,7 @@ mod tests {
                 tenant: Some("acme".parse().unwrap()),
                 namespaces: Some(["acme/shop".parse().unwrap()].into()),
                 policies: vec![Policy::for_key(policy).unwrap()],
+                chosen_id: None,
             },
             limit: RateLimit::new(5, 9),
             is_limit_locked: true,
@@ -138,6 +153,13 @@ mod tests {
         let policies = format!("01{:02x}{}", policy.len(), HEXLOWER.encode(policy.as_bytes()));
         let expected = format!("01{name}{grant}{policies}{limit}01000701010901{nonce}020304");
         assert_eq!(HEXLOWER.encode(&encode(&key)), expected);
+        let mut imported = key.clone();
+        imported.grant.chosen_id = "ada".parse().ok();
+        assert_eq!(
+            HEXLOWER.encode(&encode(&imported)),
+            format!("02{}03616461", &expected[2..])
+        );
+        assert_eq!(decode(&encode(&imported)), Ok(imported));
         assert_eq!(decode(&encode(&key)), Ok(key));
 
         let signed = SignedKey {

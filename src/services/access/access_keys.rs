@@ -74,6 +74,8 @@ pub struct UnconfirmedKeyRegion {
 /// The result of creating or updating an access key.
 pub struct ChangedAccessKey {
     pub id: AccessKeyId,
+    /// The ID that clients use.
+    pub public_id: String,
     pub revision: u64,
     /// The new secret, if any. It is returned only once.
     pub secret: Option<String>,
@@ -102,7 +104,7 @@ pub struct AccessKeyAdmin {
 
 impl AccessKeyAdmin {
     /// Builds the result for a key that was just written.
-    fn key_change_result(
+    pub(super) fn key_change_result(
         &self,
         id: AccessKeyId,
         key: &AccessKeyRecord,
@@ -113,6 +115,7 @@ impl AccessKeyAdmin {
             .session_after_write(PartitionScope::Partition(SYSTEM_PARTITION));
         ChangedAccessKey {
             id,
+            public_id: key.public_id(id),
             revision: key.revision,
             secret,
             // Building the token can fail only when rows are read.
@@ -425,7 +428,7 @@ impl AccessKeyAdmin {
         result.map_err(external)
     }
 
-    fn auth_key(&self) -> Result<&AuthKey, RequestError> {
+    pub(super) fn auth_key(&self) -> Result<&AuthKey, RequestError> {
         self.access.auth_key().ok_or_else(|| {
             RequestError::Conflict(
                 "this cluster has no auth.key, which access keys require: run `atoll key init \
@@ -457,9 +460,9 @@ impl AccessKeyAdmin {
         let is_dropped = self.access.is_dropped(id) == Some(true);
         let key = key.filter(|_| admin.tenant.is_none() || !is_dropped);
         let mut key = key.ok_or_else(|| {
-            RequestError::NotFound(format!(
-                "access key {id} does not exist: run `atoll key list` to see the existing keys"
-            ))
+            RequestError::NotFound(
+                "the access key does not exist: run `atoll key list` to see the existing keys".to_owned(),
+            )
         })?;
         // Prevents updates, whose timestamps would assign the key to the tenant's successor.
         key.is_revoked |= is_dropped;
@@ -474,6 +477,7 @@ impl AccessKeyAdmin {
     ) -> Result<(AccessKeyRecord, RegisterRow), RequestError> {
         let (key, row) = self.read(admin, id).await?;
         if key.is_revoked {
+            let id = key.public_id(id);
             let detail = format!("access key {id} was revoked permanently: create a new key");
             return Err(RequestError::Conflict(detail));
         }
@@ -481,7 +485,7 @@ impl AccessKeyAdmin {
     }
 
     /// Signs and writes a key, provided that its row still matches `expected`.
-    async fn write(
+    pub(super) async fn write(
         &self,
         id: AccessKeyId,
         key: &AccessKeyRecord,
@@ -496,7 +500,7 @@ impl AccessKeyAdmin {
 
 /// Checks that `admin` may create another key. `managed` counts the keys of the new key's owner, and
 /// `active` counts the unrevoked keys among them. The keys of other tenants never count.
-fn check_key_limits(admin: &Grant, managed: usize, active: usize) -> Result<(), RequestError> {
+pub(super) fn check_key_limits(admin: &Grant, managed: usize, active: usize) -> Result<(), RequestError> {
     let is_tenant_admin = admin.tenant.is_some();
     // Both checks use `>=` because the counts exclude the new key.
     if is_tenant_admin && managed >= limits::TENANT_KEYS_MAX {

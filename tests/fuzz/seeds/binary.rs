@@ -62,6 +62,7 @@ fn access_key_record(is_revoked: bool) -> Vec<u8> {
     let mut key = AccessKeyRecord {
         name: "web".to_owned(),
         grant: Grant {
+            chosen_id: None,
             role: Role::Writer,
             tenant: Some("acme".parse().unwrap()),
             namespaces: Some(

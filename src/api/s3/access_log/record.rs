@@ -318,7 +318,7 @@ impl Call {
             .identified
             .as_ref()
             .map(|(_, identity)| identity.principal);
-        let claimed = || AccessKeyId::parse(&self.key_in_head()?).map(Principal::Key);
+        let claimed = || AccessKeyId::resolve(&self.key_in_head()?).map(Principal::Key);
         let tenant = match verified.or_else(claimed)? {
             Principal::Key(id) => self.api.access.grant_of(id)?.tenant,
             Principal::User(user) => self.api.security.providers().grant_of(user)?.tenant,

@@ -6,6 +6,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::dto::{GetBucketPolicyOutput, GetBucketPolicyStatusOutput, PolicyStatus};
 use s3s::{S3ErrorCode, S3Response};
 
+use crate::credentials;
 use crate::s3::buckets::documents::Document;
 use crate::s3::protocol::errors::{S3Result, error};
 use crate::s3::request::call::Call;
@@ -25,6 +26,19 @@ pub(in crate::s3) async fn set_policy<T: Default>(call: &Call, policy: String) -
         let detail = format!("invalid bucket policy: {err}");
         error(S3ErrorCode::MalformedPolicy, detail)
     })?;
+    // A misspelled ID would silently disable a denial.
+    let names_unknown_key = || {
+        parsed_policy
+            .chosen_keys()
+            .any(|id| call.api.access.name_of(id).is_none())
+    };
+    if names_unknown_key() {
+        credentials::refresh_keys(&call.api.security).await?;
+    }
+    if names_unknown_key() {
+        let detail = "invalid bucket policy: a principal is not an access key ID: see `atoll key list`";
+        return Err(error(S3ErrorCode::MalformedPolicy, detail));
+    }
     if parsed_policy.is_public()
         && bucket
             .settings

@@ -81,7 +81,7 @@ impl SecretProvider {
             if let Some(token) = token(call) {
                 return Ok(temporary_secret(call, access_key, &token).await?);
             }
-            if access_key.starts_with(temporary::ID_PREFIX) {
+            if temporary::parse_id(access_key).is_some() {
                 let detail = "temporary credentials require a session token: send it in x-amz-security-token";
                 return Err(errors::error(S3ErrorCode::InvalidToken, detail).into());
             }
@@ -106,7 +106,7 @@ impl SecretProvider {
                      from an admin (`atoll key create`)",
                 )
             };
-            let id = AccessKeyId::parse(access_key).ok_or_else(unknown_key)?;
+            let id = AccessKeyId::resolve(access_key).ok_or_else(unknown_key)?;
             let freshness = call.signer.lock().secrets;
             if freshness == Freshness::Refreshed {
                 credentials::refresh_keys(security).await.map_err(S3Error::from)?;

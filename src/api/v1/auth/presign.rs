@@ -132,8 +132,8 @@ fn signing_key(
 /// survive the rotation of a stolen secret.
 fn secret_in_use(request: &AuthRequest<'_>, caller: &Caller, id: AccessKeyId) -> Option<String> {
     let Some(session) = &caller.session else {
-        let (_, secret) = access::bearer(request.parts.headers.get(header::AUTHORIZATION)?)?;
-        return Some(secret.to_owned());
+        let token = access::bearer_token(request.parts.headers.get(header::AUTHORIZATION)?)?;
+        return id.secret_in(token).map(str::to_owned);
     };
     let (_, secrets) = request.security.access.signer(id, request.now(), str::to_owned)?;
     secrets

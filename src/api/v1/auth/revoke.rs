@@ -53,10 +53,10 @@ fn manages_sessions(caller: &Caller) -> bool {
 }
 
 fn parse_selector(text: &str) -> Result<SessionSelector, Problem> {
-    let owner = AccessKeyId::parse(text)
-        .map(SessionOwner::Key)
-        .or_else(|| UserId::parse(text).map(SessionOwner::User))
-        .or_else(|| (text == "operator").then_some(SessionOwner::Operator));
+    let owner = UserId::parse(text)
+        .map(SessionOwner::User)
+        .or_else(|| (text == "operator").then_some(SessionOwner::Operator))
+        .or_else(|| AccessKeyId::resolve(text).map(SessionOwner::Key));
     let id = temporary::parse_id(text);
     if owner.is_none() && id.is_none() {
         // Do not echo the input, which may be a secret pasted by mistake.

@@ -35,7 +35,7 @@ fn describe(request: &AuthRequest<'_>, caller: &Caller) -> SessionInfo {
     let name = name.unwrap_or_else(|| kind.to_string());
     SessionInfo {
         kind,
-        id: caller.principal.username(),
+        id: grant.username(caller.principal),
         name,
         provider: user.map(|user| user.provider.to_string()),
         role: grant.role.name().into(),
@@ -94,8 +94,8 @@ pub(super) async fn create(request: &AuthRequest<'_>) -> HttpResult {
     let KeySignIn { key } = body::parse_object(&request.body)?;
     // Otherwise another site could sign the user in to an attacker's account.
     cookies::require_csrf_header(&request.parts.headers)?;
-    let token = key.trim().split_once('.');
-    let claimed_key = token.map(|(id, _)| id);
+    let token = key.trim();
+    let claimed_key = token.split_once('.').map(|(id, _)| id);
     let (signed_in, caller) = request
         .attempt(("", claimed_key), sign_in(request, token))
         .await?;
@@ -104,10 +104,11 @@ pub(super) async fn create(request: &AuthRequest<'_>) -> HttpResult {
     Ok(response)
 }
 
-async fn sign_in(request: &AuthRequest<'_>, token: Option<(&str, &str)>) -> Result<SignedIn, Problem> {
-    let (prefix, secret) = token
+async fn sign_in(request: &AuthRequest<'_>, token: &str) -> Result<SignedIn, Problem> {
+    let (prefix, _) = token
+        .split_once('.')
         .ok_or_else(|| Problem::unauthenticated("the access key is malformed: enter it as ID.SECRET"))?;
-    let caller = credentials::verify_token(request.security, request.auth_key()?, (prefix, secret))
+    let caller = credentials::verify_token(request.security, request.auth_key()?, token)
         .await?
         .caller;
     let latest = request.now().plus(Duration::from_secs(limits::LOGIN_SECONDS));
@@ -119,7 +120,7 @@ async fn sign_in(request: &AuthRequest<'_>, token: Option<(&str, &str)>) -> Resu
     };
     let (parent, until) = match (caller.session, caller.principal) {
         (Some(session), _) => (session.parent.clone(), session.until.min(latest)),
-        (None, Principal::Key(id)) => (Parent::key(id, secret), latest),
+        (None, Principal::Key(id)) => (Parent::key(id, id.secret_in(token).unwrap_or_default()), latest),
         (None, _) => return Err(Problem::internal()),
     };
     Ok(SignedIn {

@@ -1,16 +1,20 @@
 //! Access key endpoints. A secret is returned only once, by the request that generates it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_client::admin::keys::{AccessKey, AccessKeys, ChangedKey, KeyPolicy, UnconfirmedRegion};
+use atoll_client::admin::keys::{
+    AccessKey, AccessKeys, ChangedKey, KeyImportEffect, KeyPolicy, NewKey, UnconfirmedRegion,
+};
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::limits;
 use atoll_core::model::security::policy::Policy;
-use atoll_core::model::security::{AccessKeyId, Grant, Principal, RateLimit, Role};
+use atoll_core::model::security::{
+    AccessKeyId, ChosenKeyError, ChosenKeyId, Grant, Principal, RateLimit, Role,
+};
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::{Clock as _, format_wall_time};
-use atoll_services::access::{AccessKeyView, ChangedAccessKey};
+use atoll_services::access::{AccessKeyView, ChangedAccessKey, ExistingKey, ImportedKey, KeyChange};
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
 use serde_json::value::RawValue;
@@ -21,7 +25,7 @@ use crate::endpoints::Verb::{Get, Post};
 use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::headers::{self, ATOLL_SESSION};
 use crate::http_request::HttpRequest;
-use crate::problem::{HttpResult, Problem};
+use crate::problem::{Code, HttpResult, Problem};
 use crate::query::QueryParams;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
@@ -60,12 +64,12 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/keys",
-        "Creates an access key. The body may contain a policy.",
+        "Creates an access key. The body may contain a policy, and an ID and secret to import.",
         Handler::Admins("key.create", |api, http| Box::pin(create(api, http))),
         Reveals::Settings,
         EngineChoice::ClusterWide,
     )
-    .request_body("the body", KEY_BODY_BYTES_MAX, json::<KeyPolicy<'_>>())
+    .request_body("the body", 2 * KEY_BODY_BYTES_MAX, json::<NewKey>())
     .query(&[
         Text("name", "Human-readable name"),
         Text("role", "`reader`, `writer` or `admin`"),
@@ -141,7 +145,9 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
 fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
     let key = view.key;
     let unconfirmed = view.unconfirmed.into_iter();
-    let expirations = key.secrets.iter().filter_map(|secret| secret.until);
+    let expires_at = key.secrets.first().and_then(|secret| secret.until);
+    let has_secret = !key.secrets.is_empty() && expires_at.is_none_or(|until| now < until);
+    let expirations = key.secrets.iter().skip(1).filter_map(|secret| secret.until);
     let tenant = key.grant.tenant.filter(|_| admin.tenant.is_none());
     let policies = key
         .grant
@@ -154,7 +160,10 @@ fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey 
         names.map(str::to_owned).collect()
     };
     AccessKey {
-        id: view.id.to_string(),
+        id: key.public_id(view.id),
+        canonical_id: key.grant.chosen_id.is_some().then(|| view.id.to_string()),
+        expires_at: expires_at.map(format_wall_time),
+        disabled: !has_secret && !key.is_revoked,
         name: key.name,
         role: key.grant.role.name().into(),
         tenant: tenant.map(|tenant| tenant.to_string()),
@@ -185,15 +194,26 @@ fn parse_policy(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
         return Ok(None);
     }
     let KeyPolicy { policy } = body::parse_object(body)?;
-    let policy = policy
-        .map(|text| text.map(|text| Policy::for_key(text.get())).transpose())
-        .transpose();
-    policy.map_err(|error| Problem::invalid(format!("in the body, policy: {error}")))
+    policy.map(|text| text.map(key_policy).transpose()).transpose()
+}
+
+fn key_policy(text: &RawValue) -> Result<Policy, Problem> {
+    Policy::for_key(text.get()).map_err(|error| Problem::invalid(format!("in the body, policy: {error}")))
 }
 
 fn changed_key_response(api: &ClusterApi, status: StatusCode, key: ChangedAccessKey) -> Response<Body> {
+    key_response(api, status, key, None)
+}
+
+fn key_response(
+    api: &ClusterApi,
+    status: StatusCode,
+    key: ChangedAccessKey,
+    effect: Option<KeyImportEffect>,
+) -> Response<Body> {
     let changed = ChangedKey {
-        id: key.id.to_string(),
+        id: key.public_id,
+        effect,
         revision: key.revision,
         secret: key.secret,
         session: None,
@@ -259,12 +279,43 @@ async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
              reader or writer key",
         ));
     }
-    grant.policies = parse_policy(http.body)?.flatten().into_iter().collect();
+    let new: NewKey = if http.body.is_empty() {
+        NewKey::default()
+    } else {
+        body::parse_object(http.body)?
+    };
+    for text in new.policy.iter().chain(&new.boundary) {
+        let policy = key_policy(text)?;
+        if !grant.policies.contains(&policy) {
+            grant.policies.push(policy);
+        }
+    }
     let limit = parse_rate_limit(http.query)?;
+    let existing = if new.replace {
+        ExistingKey::Replace
+    } else {
+        ExistingKey::Keep
+    };
+    let imported = parse_imported(new, name, &grant, limit)?;
+    // All tenants share one set of IDs, so a tenant could take an ID that another tenant needs.
+    if imported.is_some() && admin.tenant.is_some() {
+        let detail =
+            "choosing an access key ID requires a cluster admin: have one import the key for your tenant";
+        return Err(Problem::new(Code::Forbidden, detail));
+    }
     if admin.tenant.is_none()
         && let Some(tenant) = grant.tenant
     {
         Box::pin(tenants::reuse_name(api, tenant)).await?;
+    }
+    if let Some(imported) = imported {
+        let (key, change) = Box::pin(api.access_keys.import(imported, existing)).await?;
+        let effect = match change {
+            KeyChange::Created => KeyImportEffect::Created,
+            KeyChange::Updated => KeyImportEffect::Updated,
+            KeyChange::Unchanged => KeyImportEffect::Unchanged,
+        };
+        return Ok(key_response(api, StatusCode::CREATED, key, Some(effect)));
     }
     let _guard = lock_tenant_keys(http).await;
     let created = api
@@ -281,6 +332,45 @@ async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         )));
     }
     Ok(changed_key_response(api, StatusCode::CREATED, created))
+}
+
+/// Returns the key to import, or `None` if the ID and secret are to be generated.
+fn parse_imported(
+    new: NewKey,
+    name: &str,
+    grant: &Grant,
+    limit: Option<RateLimit>,
+) -> Result<Option<ImportedKey>, Problem> {
+    let (id, secret) = match (new.id, new.secret) {
+        (Some(id), Some(secret)) => (id, secret),
+        (None, None) if new.expires_at.is_none() && !new.replace => return Ok(None),
+        _ => {
+            return Err(Problem::invalid(
+                "to import a key, set both \"id\" and \"secret\" in the body",
+            ));
+        }
+    };
+    let invalid = |error: ChosenKeyError| Problem::invalid(error.to_string());
+    ChosenKeyId::check_secret(&secret).map_err(invalid)?;
+    let expiry = new
+        .expires_at
+        .as_deref()
+        .map(humantime::parse_rfc3339)
+        .transpose()
+        .map_err(|_| {
+            Problem::invalid(
+                "in the body, \"expires_at\" is invalid: use a time such as 2030-01-31T00:00:00Z",
+            )
+        })?;
+    let since_epoch = expiry.map(|time| time.duration_since(UNIX_EPOCH).unwrap_or_default());
+    Ok(Some(ImportedKey {
+        id: id.parse().map_err(invalid)?,
+        secret,
+        name: name.to_owned(),
+        grant: grant.clone(),
+        limit,
+        until: since_epoch.map(|elapsed| WallTime::default().plus(elapsed)),
+    }))
 }
 
 /// Keeps a tenant's concurrent requests from all passing the checks of its key limits.
@@ -404,8 +494,8 @@ async fn revoke(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 /// Parses the access key ID in the request path.
 fn id(http: &HttpRequest<'_>) -> Result<AccessKeyId, Problem> {
     let text = path::decode_segment("key", http.params[0])?;
-    AccessKeyId::parse(&text).ok_or_else(|| {
+    AccessKeyId::resolve(&text).ok_or_else(|| {
         // Do not echo the input, which may be a secret pasted by mistake.
-        Problem::invalid("invalid access key ID in the path: expected 20 lowercase hexadecimal digits")
+        Problem::invalid("invalid access key ID in the path: use an ID from `atoll key list`")
     })
 }

@@ -7,6 +7,7 @@ use atoll_client::admin::auth::RevocationCoverage;
 use atoll_client::admin::keys::{AccessKey, AccessRole, ChangedKey, KeyLimit, UnconfirmedRegion};
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::limits;
+use atoll_core::model::security::UserId;
 use atoll_runtime::env::error_chain;
 use clap::Subcommand;
 use clap::builder::RangedI64ValueParser;
@@ -207,7 +208,7 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Co
         }
         KeyCommand::Revoke { id, sessions, wait } => {
             let client = client?;
-            if sessions || id.starts_with(atoll_auth::temporary::ID_PREFIX) || id.starts_with("oidc-") {
+            if sessions || atoll_auth::temporary::parse_id(&id).is_some() || UserId::parse(&id).is_some() {
                 if wait {
                     return Err(CliError::Usage(
                         "--wait applies only to access keys: omit it".to_owned(),
@@ -317,8 +318,12 @@ fn table(keys: &[AccessKey]) -> String {
     for key in keys {
         let state = match &key.rotated_until {
             _ if key.revoked => "revoked".to_owned(),
+            _ if key.disabled => "disabled".to_owned(),
             Some(until) => format!("two secrets until {until}"),
-            None => "in use".to_owned(),
+            None => key
+                .expires_at
+                .as_ref()
+                .map_or_else(|| "in use".to_owned(), |until| format!("in use until {until}")),
         };
         let limit = match (key.rate, key.burst) {
             (Some(rate), Some(burst)) => format!("{rate}/s, {burst} at once"),
@@ -372,6 +377,7 @@ mod tests {
         let url = fake_node::start(Router::new().route("/v1/cluster/keys", get(list))).await;
         let client = Client::new(url, &RequestOptions::for_test()).unwrap();
         let changed = ChangedKey {
+            effect: None,
             id: "00".to_owned(),
             revision: 1,
             secret: None,
@@ -384,6 +390,9 @@ mod tests {
     #[test]
     fn table_shows_key_owner_and_permissions() {
         let key = |name: &str, namespaces: Option<&[&str]>, rate, revoked| AccessKey {
+            canonical_id: None,
+            expires_at: None,
+            disabled: false,
             id: "00".to_owned(),
             name: name.to_owned(),
             role: AccessRole::Reader,

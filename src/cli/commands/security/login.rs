@@ -4,7 +4,6 @@ use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
 use atoll_client::admin::auth::SignOutResult;
-use atoll_core::model::security::AccessKeyId;
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
@@ -119,9 +118,8 @@ pub(crate) async fn log_out(context: &mut Context) -> Result<CommandOutcome, Cli
 /// Revokes the session of a login. Returns a warning if the session remains valid.
 async fn end_session(client: &Client, key: &BearerKey) -> Result<Option<&'static str>, CliError> {
     let result = client.sign_out().await?;
-    let (id, _) = key.parts();
     // A login with an access key has no session.
-    let has_session = AccessKeyId::parse(id).is_none();
+    let has_session = !key.is_access_key();
     let remains_valid = has_session && result == SignOutResult::NotRevoked;
     Ok(remains_valid.then_some(NOT_REVOKED_WARNING))
 }

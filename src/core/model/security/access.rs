@@ -1,5 +1,6 @@
 //! The authorization model: roles, grants, access keys and principals.
 
+mod chosen_id;
 mod key;
 mod revocation;
 mod user;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::{NameError, Namespace, Tenant};
 use crate::model::security::policy::Policy;
 
+pub use chosen_id::{ChosenKeyError, ChosenKeyId};
 pub use key::{AccessKeyId, AccessKeyRecord, KeySecret, LimitLocked, SealedSecret};
 pub use revocation::{Revocation, RevocationScope, RevokedSessions, SessionOwner, SessionSelector};
 pub use user::{RuleId, UserId, UserPrincipal};
@@ -68,11 +70,15 @@ pub struct Grant {
     /// Restricts the grant to the data in these namespaces. `None` covers all namespaces.
     pub namespaces: Option<BTreeSet<Namespace>>,
     /// Policies that must all allow an action. A grant has more than one policy if different
-    /// regions updated its access key concurrently.
+    /// regions updated its access key concurrently, or if the key has a permissions boundary.
     ///
     /// [`Self::allows`] ignores policies. They are evaluated by
     /// [`Requester`](crate::model::security::policy::Requester).
     pub policies: Vec<Policy>,
+    /// The ID of an imported key, which is its `aws:username`. Encoded separately, by
+    /// [`encode`](crate::format::access_key::encode).
+    #[serde(skip)]
+    pub chosen_id: Option<ChosenKeyId>,
 }
 
 impl Grant {
@@ -84,7 +90,15 @@ impl Grant {
             tenant: None,
             namespaces: None,
             policies: Vec::new(),
+            chosen_id: None,
         }
+    }
+
+    /// Returns the ID that `holder` uses to authenticate.
+    #[must_use]
+    pub fn username(&self, holder: Principal) -> Option<String> {
+        let chosen = self.chosen_id.as_ref().map(ToString::to_string);
+        chosen.or_else(|| holder.username())
     }
 
     /// Returns whether the grant provides at least the role `needed` on `resource`.
@@ -171,6 +185,7 @@ impl Grant {
             tenant,
             namespaces,
             policies,
+            chosen_id: self.chosen_id,
         }
     }
 }

@@ -14,9 +14,9 @@ pub mod policy;
 mod rate_limit;
 
 pub use access::{
-    AccessKeyId, AccessKeyRecord, Grant, KeySecret, LimitLocked, Principal, Resource, Revocation,
-    RevocationScope, RevokedSessions, Role, RuleId, SealedSecret, SessionOwner, SessionSelector, UserId,
-    UserPrincipal,
+    AccessKeyId, AccessKeyRecord, ChosenKeyError, ChosenKeyId, Grant, KeySecret, LimitLocked, Principal,
+    Resource, Revocation, RevocationScope, RevokedSessions, Role, RuleId, SealedSecret, SessionOwner,
+    SessionSelector, UserId, UserPrincipal,
 };
 pub use network::{IpNetwork, network_of};
 pub use rate_limit::{RateLimit, take_token};

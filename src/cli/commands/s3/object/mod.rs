@@ -13,7 +13,6 @@ mod transfer;
 
 use std::path::Path;
 
-use atoll_core::model::security::AccessKeyId;
 use clap::{Args, Subcommand};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Map, Value};
@@ -52,10 +51,7 @@ impl S3Args {
     pub(crate) async fn client(&self, connection: &ConnectionArgs) -> Result<S3Client, CliError> {
         let node = connection.nodes().swap_remove(0);
         let key = key_for(std::slice::from_ref(&node), &connection.options)?;
-        if key
-            .as_ref()
-            .is_some_and(|key| AccessKeyId::parse(key.parts().0).is_none())
-        {
+        if key.as_ref().is_some_and(|key| !key.can_sign()) {
             return Ok(S3Client::through_gateway(connection.client()?));
         }
         let endpoint = match &self.endpoint {

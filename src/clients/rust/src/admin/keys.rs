@@ -14,7 +14,7 @@ const ATOLL_SESSION: &str = "atoll-session";
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AccessKeys {
-    /// The keys, sorted by ID.
+    /// The keys, sorted by canonical ID.
     pub keys: Vec<AccessKey>,
 }
 
@@ -24,6 +24,15 @@ pub struct AccessKeys {
 pub struct AccessKey {
     /// Access key ID, which is not secret.
     pub id: String,
+    /// The ID of an imported key in ACLs and logs; omitted for generated keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub canonical_id: Option<String>,
+    /// Expiry time of the current secret (RFC 3339); omitted if it does not expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
+    /// Whether the key has no valid secret, although it is not revoked; omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disabled: bool,
     /// Human-readable name.
     pub name: String,
     /// `reader`, `writer` or `admin`.
@@ -75,7 +84,59 @@ pub struct UnconfirmedRegion {
     pub other_auth_key: bool,
 }
 
-/// Request body for creating an access key or setting its policy.
+/// Request body for creating an access key. Only a cluster admin can import a key by setting `id`
+/// and `secret`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct NewKey {
+    /// An AWS-style policy without `Principal` that further restricts the key's role.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub policy: Option<Box<RawValue>>,
+    /// A second policy that must also allow each request.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub boundary: Option<Box<RawValue>>,
+    /// The ID to import: 3 to 128 ASCII characters other than spaces, slashes and commas.
+    pub id: Option<String>,
+    /// The secret to import: 8 to 256 bytes.
+    pub secret: Option<String>,
+    /// Expiry time of the imported secret (RFC 3339, UTC). A time in the past disables the key.
+    pub expires_at: Option<String>,
+    /// Whether to overwrite an imported key that has the same ID but differs otherwise.
+    pub replace: bool,
+}
+
+/// The name and scope of a new access key.
+#[derive(Debug, Clone)]
+pub struct KeySettings<'a> {
+    pub name: &'a str,
+    pub role: &'a AccessRole,
+    pub tenant: Option<&'a str>,
+    /// An empty list allows all namespaces.
+    pub namespaces: &'a [&'a str],
+}
+
+impl KeySettings<'_> {
+    fn path(&self) -> RequestPath {
+        let namespaces = Some(self.namespaces.join(",")).filter(|names| !names.is_empty());
+        RequestPath::new("/v1/cluster/keys")
+            .query("name", self.name)
+            .query("role", self.role.as_str())
+            .query_optional("tenant", self.tenant)
+            .query_optional("namespaces", namespaces.as_deref())
+    }
+}
+
+open_enum! {
+    /// The effect of importing an access key.
+    pub enum KeyImportEffect {
+        Created = "created",
+        Updated = "updated",
+        Unchanged = "unchanged",
+    }
+}
+
+/// Request body for setting the policy of an access key.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -99,6 +160,10 @@ pub struct ChangedKey {
     /// Authenticate with `Authorization: Bearer ID.SECRET`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
+    /// `created`, `updated` or `unchanged`; present only after an import.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub effect: Option<KeyImportEffect>,
     /// Session token from the response's headers. Pass it to [`NodeClient::access_keys`] to detect
     /// whether the responding region has applied the change.
     #[serde(skip)]
@@ -149,18 +214,28 @@ impl NodeClient {
         limit: KeyLimit,
         policy: Option<&RawValue>,
     ) -> AdminResult<ChangedKey> {
-        let namespaces = Some(namespaces.join(",")).filter(|names| !names.is_empty());
-        let path = RequestPath::new("/v1/cluster/keys")
-            .query("name", name)
-            .query("role", role.as_str())
-            .query_optional("tenant", tenant)
-            .query_optional("namespaces", namespaces.as_deref());
+        let settings = KeySettings {
+            name,
+            role,
+            tenant,
+            namespaces,
+        };
         let request = Request::json(
             Method::POST,
-            limit.apply(path),
+            limit.apply(settings.path()),
             &KeyPolicy { policy: Some(policy) },
         );
         self.change_access_key(request, "create an access key").await
+    }
+
+    /// Stores an access key with a chosen ID and secret. Idempotent.
+    pub async fn import_access_key(
+        &self,
+        settings: &KeySettings<'_>,
+        key: &NewKey,
+    ) -> AdminResult<ChangedKey> {
+        let request = Request::json(Method::POST, settings.path(), key);
+        self.change_access_key(request, "import the key").await
     }
 
     /// Sets or clears the policy of an access key.

@@ -18,7 +18,7 @@ const ID_BITS: u32 = 80;
 /// Length of an access key ID in hexadecimal digits.
 const ID_DIGITS: usize = ID_BITS as usize / 4;
 
-/// The public identifier of an access key: 80 random bits, enough to avoid collisions.
+/// The canonical ID of an access key: 80 bits that are random, or derived from a chosen ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
 #[display("{_0:020x}")]
 pub struct AccessKeyId(u128);
@@ -108,6 +108,13 @@ impl AccessKeyRecord {
             same.is_some()
         });
         self
+    }
+
+    /// Returns the ID that clients use for this key, whose canonical ID is `id`.
+    #[must_use]
+    pub fn public_id(&self, id: AccessKeyId) -> String {
+        let chosen = self.grant.chosen_id.as_ref();
+        chosen.map_or_else(|| id.to_string(), ToString::to_string)
     }
 
     /// Returns the approximate memory that the key uses on each node.

@@ -218,19 +218,29 @@ fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals
 fn parse_principal(name: &str) -> Option<PrincipalPattern> {
     let Some(name) = name.strip_prefix("arn:aws:iam::") else {
         let key = AccessKeyId::parse(name);
-        return (name == "*" || key.is_some()).then_some(PrincipalPattern { tenant: None, key });
+        return (name == "*" || key.is_some()).then_some(PrincipalPattern {
+            tenant: None,
+            key,
+            is_chosen: false,
+        });
     };
     let (tenant, identity) = name.split_once(':')?;
     let tenant = match tenant {
         "" => None,
         tenant => Some(tenant.parse::<Tenant>().ok()?),
     };
-    let key = match identity.strip_prefix("user/") {
-        Some(id) => Some(AccessKeyId::parse(id)?),
+    let user = identity.strip_prefix("user/");
+    let is_chosen = user.is_some_and(|id| AccessKeyId::parse(id).is_none());
+    let key = match user {
+        Some(id) => Some(AccessKeyId::resolve(id)?),
         None => None,
     };
     let is_known = key.is_some() || (identity == "root" && tenant.is_some());
-    is_known.then_some(PrincipalPattern { tenant, key })
+    is_known.then_some(PrincipalPattern {
+        tenant,
+        key,
+        is_chosen,
+    })
 }
 
 /// Rejects resource names that can never match.

@@ -73,6 +73,8 @@ struct Principals {
 struct PrincipalPattern {
     tenant: Option<Tenant>,
     key: Option<AccessKeyId>,
+    /// Whether the policy names the key by a chosen ID.
+    is_chosen: bool,
 }
 
 /// The result of evaluating a policy. When results are combined, `Deny` overrides `Allow`, which
@@ -268,7 +270,10 @@ impl Requester<'_> {
         PolicyInput {
             principal: self.principal,
             is_log_service: false,
-            username: self.principal.username(),
+            username: self.grant.map_or_else(
+                || self.principal.username(),
+                |grant| grant.username(self.principal),
+            ),
             tenant: self.grant.and_then(|grant| grant.tenant),
             permission: request.permission,
             resource: request.arn_for(policy_tenant),
@@ -381,13 +386,21 @@ impl Policy {
 
     /// Returns the tenants that the policy names as principals.
     pub fn tenants(&self) -> impl Iterator<Item = Tenant> + '_ {
+        self.principals().filter_map(|pattern| pattern.tenant)
+    }
+
+    /// Returns the keys that the policy names by a chosen ID.
+    pub fn chosen_keys(&self) -> impl Iterator<Item = AccessKeyId> + '_ {
+        self.principals()
+            .filter_map(|pattern| pattern.key.filter(|_| pattern.is_chosen))
+    }
+
+    fn principals(&self) -> impl Iterator<Item = &PrincipalPattern> {
         let principals = self
             .statements
             .iter()
             .filter_map(|statement| statement.principals.as_ref());
-        principals
-            .flat_map(|principals| &principals.named)
-            .filter_map(|pattern| pattern.tenant)
+        principals.flat_map(|principals| &principals.named)
     }
 
     /// Returns whether the policy is public, meaning that it allows at least one action for all

@@ -105,7 +105,13 @@ impl<'t> Pattern<'t> {
         if !self.text.contains(USERNAME) {
             return is_match(self.tokens(self.text), text, steps);
         }
-        let expanded = username.map(|name| self.text.replace(USERNAME, name));
+        // A chosen key ID may contain wildcards, which must not match the names of other users.
+        let escaped = username.map(|name| {
+            name.replace('$', "${$}")
+                .replace('*', "${*}")
+                .replace('?', "${?}")
+        });
+        let expanded = escaped.map(|name| self.text.replace(USERNAME, &name));
         expanded.is_some_and(|expanded| is_match(self.tokens(&expanded), text, steps))
     }
 

@@ -228,7 +228,7 @@ impl Source<'_> {
         })
     }
 
-    fn dns_name(&self, field: &str, raw: &Spanned<String>) -> Result<String, ConfigError> {
+    pub(super) fn dns_name(&self, field: &str, raw: &Spanned<String>) -> Result<String, ConfigError> {
         let text = raw.get_ref();
         let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
         match format!("{name}:1").parse::<HostPort>() {

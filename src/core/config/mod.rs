@@ -12,6 +12,7 @@
 //! - [`host_port`]: unresolved addresses.
 //! - [`link`]: simulated network conditions for `atoll wan`.
 //! - `nodes`: additional nodes for `atoll dev --nodes`.
+//! - `public`: public URLs and website domains.
 //! - `storage`: disks, erasure coding and the cold tier.
 //! - [`error`]: error types.
 //! - `raw`, `source`, `parse` and `parse_links`: the parser.
@@ -31,6 +32,7 @@ mod parse;
 mod parse_links;
 mod parse_roles;
 mod placement;
+mod public;
 mod raw;
 mod source;
 mod storage;
@@ -59,5 +61,6 @@ pub use options::AuditOptions;
 pub use options::{
     ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions, ReplicationOptions, StorageOptions,
 };
+pub use public::{Api, PublicUrl};
 pub use storage::{ColdConfig, DiskConfig};
 pub use types::{ClusterConfig, NodeConfig, RegionConfig};

@@ -87,7 +87,7 @@ impl Source<'_> {
     fn cluster(&self, raw: &RawCluster) -> Result<ClusterConfig, ConfigError> {
         let regions = self.regions(&raw.region)?;
         let encryption = raw.encryption.as_ref().map(|table| self.encryption(table));
-        Ok(ClusterConfig {
+        let mut config = ClusterConfig {
             cluster: self.text_field("cluster", &raw.cluster)?,
             partitions: self.partitions(raw.partitions.as_ref())?,
             replication: self.table("replication", &raw.replication, ReplicationOptions::read)?,
@@ -96,6 +96,8 @@ impl Source<'_> {
             http: self.table("http", &raw.http, HttpOptions::read)?,
             https: raw.https.clone(),
             proxy: raw.proxy.clone(),
+            public_urls: self.public_urls(&raw.public_url)?,
+            website_domains: BTreeMap::new(),
             hubs: self.hubs(&raw.region, &regions)?,
             links: self.links(&raw.link, &regions)?,
             health: self.table("health", &raw.health, read_health)?,
@@ -109,7 +111,13 @@ impl Source<'_> {
             encryption: encryption.transpose()?,
             secondaries: self.secondaries(&raw.region, &regions)?,
             regions,
-        })
+        };
+        let regional = raw.region.iter().map(|region| &region.get_ref().public_url);
+        for urls in regional.chain([&raw.public_url]) {
+            self.check_website_url(urls, &config)?;
+        }
+        config.website_domains = self.website_domains(&raw.website_domains, &config)?;
+        Ok(config)
     }
 
     fn auth(&self, raw: &RawAuth) -> Result<AuthOptions, ConfigError> {
@@ -247,6 +255,7 @@ impl Source<'_> {
             node: raw_nodes,
             erasure_coding,
             cold,
+            public_url,
             ..
         } = raw.get_ref();
         let id = self.text_field("region.id", raw_id)?;
@@ -271,6 +280,7 @@ impl Source<'_> {
             replication_factor: self.replication_factor(raw_factor.as_ref(), raw_nodes.len())?,
             nodes,
             coding: Coding::Auto,
+            public_urls: self.public_urls(public_url)?,
             cold: cold.as_ref().map(|cold| self.cold(cold)).transpose()?,
         };
         region.coding = self.coding(erasure_coding.as_ref(), &region)?;

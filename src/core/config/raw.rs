@@ -13,6 +13,7 @@ use crate::config::destinations::{RawBackup, RawSink};
 use crate::config::dns::RawDns;
 use crate::config::encryption::RawEncryption;
 use crate::config::oidc::RawOidc;
+use crate::config::public::{RawPublicUrls, RawWebsiteDomains};
 use crate::config::storage::{RawCold, RawDisk};
 
 /// The top-level table.
@@ -38,6 +39,10 @@ pub(super) struct RawCluster {
     pub(super) https: Option<HttpsOptions>,
     #[serde(default)]
     pub(super) proxy: ProxyOptions,
+    #[serde(default)]
+    pub(super) public_url: RawPublicUrls,
+    #[serde(default)]
+    pub(super) website_domains: RawWebsiteDomains,
     #[serde(default)]
     pub(super) health: RawTable,
     #[serde(default)]
@@ -104,6 +109,8 @@ pub(super) struct RawRegion {
     pub(super) takeover_after_ms: Option<Spanned<i64>>,
     pub(super) erasure_coding: Option<Spanned<String>>,
     pub(super) cold: Option<RawCold>,
+    #[serde(default)]
+    pub(super) public_url: RawPublicUrls,
     /// The `[[region.node]]` entries. Defaults to empty, so that a missing list and an empty list
     /// produce the same error.
     #[serde(default)]

@@ -18,11 +18,12 @@ use crate::config::destinations::{BackupConfig, SinkConfig};
 use crate::config::dns::DnsConfig;
 use crate::config::encryption::EncryptionConfig;
 use crate::config::oidc::OidcConfig;
+use crate::config::public::PublicUrls;
 use crate::config::storage::{ColdConfig, DiskConfig};
 use crate::model::cluster::{HubLayout, Secondary};
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
-use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
+use crate::model::ids::{ClusterName, Namespace, NodeId, PartitionCount, RegionId, Zone};
 use crate::model::objects::Coding;
 
 /// The contents of `regions.toml`. Created only by [`ClusterConfig::parse`] and
@@ -46,6 +47,9 @@ pub struct ClusterConfig {
     pub https: Option<HttpsOptions>,
     /// Trusted load balancers from the `[proxy]` table.
     pub proxy: ProxyOptions,
+    pub(super) public_urls: PublicUrls,
+    /// The bucket that is served under each custom domain.
+    pub website_domains: BTreeMap<String, Namespace>,
     /// Health check thresholds from the `[health]` table.
     pub health: HealthThresholds,
     /// Client authentication settings from the `[auth]` table.
@@ -86,6 +90,7 @@ pub struct RegionConfig {
     /// The `erasure_coding` option. A fixed scheme always fits the configured nodes.
     pub coding: Coding,
     pub cold: Option<ColdConfig>,
+    pub(super) public_urls: PublicUrls,
 }
 
 /// A node with its advertised and listen addresses.
@@ -161,7 +166,12 @@ impl ClusterConfig {
     }
 
     fn url(&self, address: &HostPort) -> String {
-        let scheme = if self.https.is_some() { "https" } else { "http" };
+        let is_tls_proxy = address.port() == 443 && !self.proxy.trusted.is_empty();
+        let scheme = if self.https.is_some() || is_tls_proxy {
+            "https"
+        } else {
+            "http"
+        };
         format!("{scheme}://{address}")
     }
 

@@ -1,5 +1,8 @@
 // Requests to the native API. The session cookie authenticates them.
 
+/** The path under which a proxy serves this node, such as `/atoll`. Usually empty. */
+export const ROOT = new URL("..", import.meta.url).pathname.slice(0, -1);
+
 /** The signed-in user and the cluster, as loaded by app.js. */
 export const state = { session: null, topology: null, hasAccessKeys: false };
 
@@ -68,7 +71,7 @@ export const withRenewal = (attempt) =>
 export const request = (method, url, options) => withRenewal(() => send(method, url, options));
 
 async function send(method, url, { query, json, body, headers, target, placement, signal } = {}) {
-  const response = await fetch(withQuery(`/v1/${url}`, query), {
+  const response = await fetch(withQuery(`${ROOT}/v1/${url}`, query), {
     method,
     body: json ? JSON.stringify(json) : body,
     headers: new Headers({

@@ -1,7 +1,7 @@
 // Entry point: sign-in, navigation and routing. See docs/guides/console.md.
 
 import { accessPage } from "./access.js";
-import { get, isAdmin, remove, renewSession, request, state, withQuery } from "./api.js";
+import { ROOT, get, isAdmin, remove, renewSession, request, state, withQuery } from "./api.js";
 import { bucketsPage } from "./buckets.js";
 import { conflictsPage } from "./conflicts.js";
 import { words } from "./format.js";
@@ -97,7 +97,7 @@ function toggleTheme() {
 
 function shell() {
   const { session, topology } = state;
-  const signOut = () => remove("auth/session").then(() => location.assign("/console/"));
+  const signOut = () => remove("auth/session").then(() => location.assign(`${ROOT}/console/`));
   const signIn = () => get("auth/providers").then(showSignIn);
   return h(
     ".shell",
@@ -151,7 +151,7 @@ function showSignIn({ providers, access_keys }) {
     h(
       "a.button.primary",
       {
-        href: withQuery("/v1/auth/login", { provider: name, return_to: returnTo }),
+        href: withQuery(`${ROOT}/v1/auth/login`, { provider: name, return_to: returnTo }),
         onclick: () => (sessionStorage.loginStarted = true),
       },
       `Continue with ${display_name}`,

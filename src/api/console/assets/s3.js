@@ -1,10 +1,10 @@
 // Requests to the S3 API, through the same-origin gateway at /v1/s3.
 
-import { path, request, requestError, withQuery, withRenewal } from "./api.js";
+import { ROOT, path, request, requestError, withQuery, withRenewal } from "./api.js";
 
 export function s3Url({ bucket, key, version }, query) {
   const resource = key != null ? path`${bucket}/${key}` : bucket ? path`${bucket}` : "";
-  return withQuery(`/v1/s3/${resource}`, { ...query, versionId: version });
+  return withQuery(`${ROOT}/v1/s3/${resource}`, { ...query, versionId: version });
 }
 
 /** Sends a request and returns the completed XMLHttpRequest. `fetch` has no upload progress. */

@@ -34,6 +34,8 @@ pub const POLICY_GENERATION: &str = "policy_generation";
 pub const ACL: &str = "acl";
 /// Name of the document that holds the CORS configuration as XML.
 pub const CORS: &str = "cors";
+/// Name of the document that holds the website configuration as XML.
+pub const WEBSITE: &str = "website";
 /// Name of the document that holds the access log configuration as JSON.
 pub const LOGGING: &str = "logging";
 /// Name of the document that holds the S3 Object Ownership setting, which controls whether ACLs

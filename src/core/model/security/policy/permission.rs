@@ -53,17 +53,19 @@ permissions! {
     "s3:" Writer: PutObjectRetention;
     "s3:" Admin: PutBucketObjectLockConfiguration PutObjectLegalHold BypassGovernanceRetention;
     "s3:" Writer: RestoreObject;
+    "s3:" Reader: GetBucketWebsite;
+    "s3:" Admin: PutBucketWebsite DeleteBucketWebsite;
 }
 
 /// S3 actions that Atoll does not implement. They are accepted because policies written for AWS may
 /// contain them.
 const UNSUPPORTED_S3_ACTIONS: &str = "GetAccelerateConfiguration GetAnalyticsConfiguration \
-    GetBucketRequestPayment GetBucketWebsite \
+    GetBucketRequestPayment \
     GetIntelligentTieringConfiguration GetInventoryConfiguration GetMetricsConfiguration \
     GetObjectTorrent GetObjectVersionForReplication GetObjectVersionTorrent \
     GetReplicationConfiguration ObjectOwnerOverrideToBucketOwner PutAccelerateConfiguration PutAnalyticsConfiguration \
     PutBucketRequestPayment \
-    PutBucketWebsite DeleteBucketWebsite PutIntelligentTieringConfiguration PutInventoryConfiguration \
+    PutIntelligentTieringConfiguration PutInventoryConfiguration \
     PutMetricsConfiguration PutReplicationConfiguration ReplicateDelete ReplicateObject \
     ReplicateTags";
 

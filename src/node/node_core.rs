@@ -66,6 +66,8 @@ impl NodeCore {
         ))
         .await?;
         base.coordinator.register_as_global();
+        let peers = Arc::clone(&handles.peers);
+        handles.conditions.add_probe(move || peers.suspension_condition());
         if cluster.backups.iter().any(|backup| backup.restore_required) {
             handles.namespaces.restore.require();
         }

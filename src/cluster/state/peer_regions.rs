@@ -9,6 +9,7 @@ use atoll_core::model::causality::{MemberVector, VersionVector};
 use atoll_core::model::cluster::{
     Epoch, HubLayout, MemberState, PeerNode, RegionList, RouteTable, Secondary,
 };
+use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
@@ -383,6 +384,28 @@ impl PeerRegions {
         let cluster = self.roles.current();
         let is_evicted = !self.is_cluster_wide() && cluster.list.is_fenced(region);
         *region != cluster.local && (is_evicted || cluster.list.is_suspended(region))
+    }
+
+    /// Returns the problem to report while an unfinished eviction has suspended any region.
+    pub fn suspension_condition(&self) -> Option<Condition> {
+        let list = self.list();
+        let mut suspended = Vec::new();
+        for entry in list.entries() {
+            if list.is_suspended(&entry.id) {
+                suspended.push(entry.id.to_string());
+            }
+        }
+        (!suspended.is_empty()).then(|| Condition {
+            subject: Subject::Network,
+            severity: Severity::Notice,
+            summary: format!(
+                "an unfinished eviction has suspended {}, whose changes are rejected",
+                suspended.join(", ")
+            ),
+            remedy: "Reconnect the region, which ends the suspension once a majority of regions is \
+                     available. If the region is lost, repeat `atoll region evict`."
+                .to_owned(),
+        })
     }
 
     /// Returns whether this engine's list covers the whole cluster.

@@ -31,6 +31,7 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub struct RegionView {
     pub entry: RegionEntry,
+    pub is_suspended: bool,
     /// The nodes that this node links to, which may differ from the nodes in `entry`.
     pub nodes: Vec<NodeId>,
     /// The epoch that the region follows. `None` if the region is unreachable.
@@ -71,6 +72,7 @@ impl RegionAdmin {
                 secondary: self.peers.secondary_of(entry.id),
                 ..entry.clone()
             },
+            is_suspended: self.peers.list().is_suspended(&entry.id),
             nodes: nodes.iter().map(|node| node.node).collect(),
             epoch: self.membership.epoch_of(entry.id).await,
             incarnation: None,

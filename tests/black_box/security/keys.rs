@@ -152,14 +152,14 @@ async fn keys_replicate_and_revocation_wins_over_concurrent_rotation() {
         wait_for_status(node, &second, 401).await;
     }
 
-    // With `--wait`, the command reports the regions that may still accept the key.
+    // With `--wait`, the command fails and names the regions that may still accept the key.
     cluster.linked().await;
     let (id, key) = parse_key(as_admin(&auth_key, us, &writer));
     wait_for_status(ap, &key, 200).await;
     us.pause("ap-south").await;
     eu.pause("ap-south").await;
     as_admin(&auth_key, us, &["key", "revoke", &id, "--wait"])
-        .expect(0)
+        .expect(1)
         .expect_stderr(&["ap-south cannot be reached"]);
     assert_eq!((read(us, &key).await, read(eu, &key).await), (401, 401));
     assert_eq!(read(ap, &key).await, 200);
@@ -179,7 +179,7 @@ async fn keys_replicate_and_revocation_wins_over_concurrent_rotation() {
     })
     .await;
     as_admin(&auth_key, us, &[&writer[..], &["--wait"]].concat())
-        .expect(0)
+        .expect(1)
         .expect_stderr(&["ap-south has a different auth.key"]);
 
     for path in ["/metrics", "/health/region", "/health/ready"] {

@@ -165,7 +165,7 @@ async function forwarding(target) {
 }
 
 function regionCard(
-  { region, state, role, primary, takeover_after_ms, ready_partitions },
+  { region, state, suspended, role, primary, takeover_after_ms, ready_partitions },
   partitions,
 ) {
   const url = `cluster/regions/${region}`;
@@ -216,6 +216,7 @@ function regionCard(
           ),
         ),
     ),
+    h("", suspended && notice("warn", "An unfinished eviction has suspended this region.")),
     h("", isSecondary && live(() => forwarding(region), 3000)),
     h("", ["leaving", "evicting"].includes(state) && live(departure, 3000)),
     state === "removed"

@@ -66,6 +66,7 @@ fn describe_region(view: &RegionView) -> Region {
     Region {
         region: view.entry.id.to_string(),
         state: describe_membership(view.entry.state),
+        suspended: view.is_suspended,
         voter: view.entry.state.is_voter(),
         role: view
             .entry

@@ -227,6 +227,14 @@ fn role(region: &Region) -> String {
     }
 }
 
+fn state(region: &Region) -> String {
+    if region.suspended {
+        format!("{} (suspended)", region.state)
+    } else {
+        region.state.to_string()
+    }
+}
+
 fn table(list: &Regions) -> String {
     let mut table = text::table(
         &[
@@ -244,7 +252,7 @@ fn table(list: &Regions) -> String {
     for region in &list.regions {
         table.add_row([
             region.region.clone(),
-            region.state.to_string(),
+            state(region),
             region.nodes.len().to_string(),
             optional(region.epoch),
             optional(region.incarnation),

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use crate::client::Client;
 use crate::client_command::Context;
-use crate::error::{CliError, CommandOutcome, note};
+use crate::error::{CliError, CommandOutcome};
 use crate::progress::{PollPace, Poller};
 use crate::{text, units};
 
@@ -68,7 +68,7 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
         /// AWS-style JSON policy that further restricts the role [default: no restrictions]
         #[arg(long, value_name = "FILE")]
         policy: Option<PathBuf>,
-        /// Wait until all reachable regions accept the key
+        /// Wait until all nodes accept the key; fails if a node is unreachable
         #[arg(long)]
         wait: bool,
     },
@@ -87,7 +87,7 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
         /// Remove the rate limit
         #[arg(long, conflicts_with_all = ["rate", "burst"])]
         none: bool,
-        /// Wait until all reachable regions have applied the change
+        /// Wait until all nodes have applied the change; fails if a node is unreachable
         #[arg(long)]
         wait: bool,
     },
@@ -107,7 +107,7 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
         /// Remove the policy, granting the role's full permissions
         #[arg(long, conflicts_with = "file")]
         none: bool,
-        /// Wait until all reachable regions have applied the change
+        /// Wait until all nodes have applied the change; fails if a node is unreachable
         #[arg(long)]
         wait: bool,
     },
@@ -122,7 +122,7 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
             default_value_t = limits::KEY_OVERLAP_SECONDS_DEFAULT, value_parser = units::as_seconds(0..=u64::MAX)
         )]
         overlap_seconds: u64,
-        /// Wait until all reachable regions have applied the change
+        /// Wait until all nodes have applied the change; fails if a node is unreachable
         #[arg(long)]
         wait: bool,
     },
@@ -133,7 +133,7 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
         /// Keep the key, but revoke the sessions and temporary credentials it has issued so far
         #[arg(long, conflicts_with = "wait")]
         sessions: bool,
-        /// Wait until all reachable regions reject the key
+        /// Wait until all nodes reject the key; fails if a node is unreachable
         #[arg(long)]
         wait: bool,
     },
@@ -269,8 +269,8 @@ fn secret_text(changed: &ChangedKey) -> String {
     format!("id      {id}\nsecret  {secret}\nkey     {id}.{secret}")
 }
 
-/// Waits until all reachable regions have applied an access key change. Prints a note about regions
-/// that are unreachable or have a different `auth.key`.
+/// Waits until all reachable regions have applied an access key change. Fails if any node has not
+/// confirmed the change, or a region has a different `auth.key`.
 async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), CliError> {
     let mut poller = Poller::new(PollPace::Fast);
     loop {
@@ -291,21 +291,30 @@ async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), C
             waiting.push("the responding region".to_owned());
         }
         if waiting.is_empty() {
+            let mut problems = Vec::new();
             if !unreachable.is_empty() {
                 let unreachable = unreachable.join(", ");
-                note(&format!(
+                problems.push(format!(
                     "{unreachable} cannot be reached, or has a node that did not confirm the change: \
-                     such nodes use the key's previous state until they reconnect"
+                     such nodes use the key's previous state until they reconnect (see `atoll status`; \
+                     regions of several nodes confirm only after `atoll upgrade finalize`)"
                 ));
             }
             if !mismatched.is_empty() {
                 let mismatched = mismatched.join(", ");
-                note(&format!(
+                problems.push(format!(
                     "{mismatched} has a different auth.key and may never accept the key: copy \
                      the same file to all nodes and run `atoll config reload` on each"
                 ));
             }
-            return Ok(());
+            if problems.is_empty() {
+                return Ok(());
+            }
+            return Err(CliError::JobFailed(format!(
+                "the change of access key {} was stored, but {}",
+                changed.id,
+                problems.join("; ")
+            )));
         }
         poller
             .report_and_pause(format!("waiting for {}", waiting.join(", ")))

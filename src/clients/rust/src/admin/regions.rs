@@ -31,6 +31,9 @@ pub struct Region {
     /// `joining`, `active`, `leaving`, `evicting` or `removed`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub state: RegionMembership,
+    /// Whether an unfinished eviction has suspended the region, so that its changes are rejected.
+    #[serde(default)]
+    pub suspended: bool,
     /// Whether the region counts in global quorums.
     pub voter: bool,
     /// `primary`, or `secondary` if the region forwards writes.

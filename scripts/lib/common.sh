@@ -59,6 +59,9 @@ build_release() {
   cargo rustc --package atoll --locked --release --bin atoll -- "$@"
 }
 
+# On ARM64, BOLT 19 can crash or emit a corrupt binary (llvm-project issues 89549 and 133465).
+supports_bolt() { [ "$(uname -m)" = x86_64 ]; }
+
 # strip_binary BINARY OUTPUT: copies BINARY without its symbols.
 strip_binary() {
   if readelf -SW "$1" | grep '\.bolt\.org\.' >/dev/null; then

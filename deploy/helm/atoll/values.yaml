@@ -1,8 +1,8 @@
 # See docs/operations/kubernetes.md. values.schema.json rejects unknown keys.
 
 image:
-  # There is no public image. Build with scripts/release/image or deploy/Dockerfile and push to your
-  # registry.
+  # A published chart names the image of its release. With the chart from the source tree, build an
+  # image with scripts/release/image or deploy/Dockerfile and push it to your registry.
   repository: atoll
   # Default: the chart's appVersion.
   tag: ""

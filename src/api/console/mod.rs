@@ -17,8 +17,8 @@ use crate::{headers, responses};
 const ETAG_HEX_DIGITS: usize = 32;
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'self'; \
-     frame-ancestors 'none'; require-trusted-types-for 'script'";
+     img-src 'self' data:; media-src 'self'; frame-src blob:; connect-src 'self'; base-uri 'none'; \
+     form-action 'self'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 macro_rules! assets {
     ($($name:literal,)*) => {
@@ -31,7 +31,9 @@ pub static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "access.js",
         "api.js",
         "app.js",
+        "browser.js",
         "buckets.js",
+        "bulk.js",
         "conflicts.js",
         "console.css",
         "diff.js",
@@ -45,13 +47,16 @@ pub static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "object.js",
         "overview.js",
         "placements.js",
+        "preview.js",
         "record.js",
         "records.js",
         "regions.js",
         "s3.js",
+        "sharing.js",
         "storage.js",
         "ui.js",
         "uploads.js",
+        "zip.js",
     ]
 });
 

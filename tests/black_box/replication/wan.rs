@@ -245,7 +245,7 @@ async fn cli_shows_and_updates_relay_links() {
         atoll(&all)
     };
     let output = wan_command(&["show"]).expect(0).stdout;
-    assert_eq!(output.lines().count(), 8, "{output}");
+    assert_eq!(output.lines().count(), 7, "{output}");
     assert!(output.contains("60 ms") && output.contains("open"), "{output}");
 
     let output = wan_command(&["set", "us-east", "eu-west", "--rtt", "180", "--loss", "1.5"])

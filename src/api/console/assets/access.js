@@ -55,8 +55,12 @@ export function accessPage(params) {
 const showSecret = ({ id, secret }) =>
   showCopyable(
     "New access key",
-    "Copy the key now, because it cannot be shown again. S3 clients take the ID before the dot and the secret after it.",
-    `${id}.${secret}`,
+    "Copy the secret now, because it cannot be shown again.",
+    {
+      "Access key ID": id,
+      "Secret key": secret,
+      "Token for the CLI and the HTTP API": `${id}.${secret}`,
+    },
   );
 const policyField = (policy) =>
   field("policy", "Policy", {

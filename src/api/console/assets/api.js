@@ -18,6 +18,7 @@ export const regionsOf = (placement) =>
 export const LOCAL = { "Atoll-Consistency": "local_quorum" };
 export const PAGE_SIZE = 100;
 const TIMEOUT_MS = 30_000;
+const ATTEMPTS = 5;
 
 /** Creates the error for a failed request. Status 0 means that no response arrived. */
 export function requestError(status, detail) {
@@ -67,6 +68,18 @@ export const withRenewal = (attempt) =>
     error.status === 401 && (await renewSession()) ? attempt() : Promise.reject(error),
   );
 
+/** Repeats an idempotent request after temporary failures. */
+export async function withRetries(send) {
+  for (let attempt = 1; ; attempt++) {
+    try {
+      return await send();
+    } catch (error) {
+      if (attempt === ATTEMPTS || ![0, 429, 502, 503, 504].includes(error.status)) throw error;
+      await new Promise((resolve) => setTimeout(resolve, 250 * 2 ** attempt));
+    }
+  }
+}
+
 /** Sends a request below `/v1`. `target` is the `REGION` or `REGION/NODE` that executes it. */
 export const request = (method, url, options) => withRenewal(() => send(method, url, options));
 
@@ -100,6 +113,8 @@ async function send(method, url, { query, json, body, headers, target, placement
       412,
       "Nothing was saved, because the value already exists or has changed. Close the editor to see it.",
     );
+  if (response.headers.get("Content-Type")?.includes("xml"))
+    throw requestError(response.status, (await response.text()).match(/<Message>(.*?)</)?.[1]);
   throw requestError(response.status, (await response.json().catch(() => ({}))).detail);
 }
 

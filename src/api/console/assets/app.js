@@ -156,14 +156,18 @@ function showSignIn({ providers, access_keys }) {
       },
       `Continue with ${display_name}`,
     );
-  const key = field("key", "Access key", {
-    type: "password",
-    required: true,
-    autocomplete: "current-password",
-    hint: "ID.SECRET, as printed by atoll key create",
-  });
-  const submit = ({ key }) =>
-    request("POST", "auth/session", { json: { key: key.trim() } }).then(start);
+  const key = [
+    field("id", "Access key ID", { autocomplete: "username" }),
+    field("secret", "Secret key", {
+      type: "password",
+      autocomplete: "current-password",
+      hint: "For a token of the form ID.SECRET, leave the ID empty.",
+    }),
+  ];
+  const submit = ({ id, secret }) => {
+    const token = [id.trim(), secret.trim()].filter(Boolean).join(".");
+    return request("POST", "auth/session", { json: { key: token } }).then(start);
+  };
   app.replaceChildren(
     h(
       "main.sign-in.card.stack",

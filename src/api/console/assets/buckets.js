@@ -1,11 +1,13 @@
 // The bucket list, and each bucket's objects, search and settings.
 
 import { PAGE_SIZE, canWrite, get, isAdmin, nullIfMissing, path, put } from "./api.js";
+import { objectBrowser } from "./browser.js";
 import { bytes, count, number, time } from "./format.js";
 import { bucketLock, lockConfiguration } from "./lock.js";
 import { breadcrumbs, objectPage, versionsTable } from "./object.js";
 import { placementColumn, placementField } from "./placements.js";
-import { all, decodedKey, getXml, s3, sendXml, text, xml } from "./s3.js";
+import { all, getXml, s3, sendXml, text, xml } from "./s3.js";
+import { cors, publicAccess, replaceStatements } from "./sharing.js";
 import {
   actions,
   badge,
@@ -29,7 +31,6 @@ import {
   table,
   tabs,
 } from "./ui.js";
-import { acceptDrops, uploadButton } from "./uploads.js";
 
 export function bucketsPage(params) {
   const { bucket, key, prefix = "" } = params;
@@ -50,7 +51,7 @@ export function bucketsPage(params) {
       params,
       { bucket, prefix },
       {
-        objects,
+        objects: objectBrowser,
         versions: ({ after, starts = "" }) =>
           card(
             null,
@@ -125,66 +126,6 @@ function createBucket() {
     },
     { label: "Create" },
   );
-}
-
-function objects({ bucket, prefix = "", starts = "", after }) {
-  const list = async () => {
-    const page = await getXml(
-      { bucket },
-      {
-        "list-type": 2,
-        "encoding-type": "url",
-        delimiter: "/",
-        prefix: prefix + starts,
-        "max-keys": PAGE_SIZE,
-        "continuation-token": after,
-      },
-    );
-    const rows = [
-      ...all(page, "CommonPrefixes").map((entry) => ({ prefix: decodedKey(entry, "Prefix") })),
-      ...all(page, "Contents").map((entry) => ({
-        key: decodedKey(entry, "Key"),
-        size: Number(text(entry, "Size")),
-        modified: text(entry, "LastModified"),
-      })),
-    ];
-    const label = (row) => [
-      icon(row.key ? "file" : "directory"),
-      name((row.key ?? row.prefix).slice(prefix.length) || "(directory marker)"),
-    ];
-    return [
-      table(
-        rows,
-        {
-          Name: (row) => link(label(row), "buckets", { bucket, key: row.key, prefix: row.prefix }),
-          Size: (row) => row.key && bytes(row.size),
-          Modified: (row) => row.key && time(row.modified),
-        },
-        empty("No objects here", canWrite() && "Drop files or directories here, or choose Upload."),
-      ),
-      pager(text(page, "NextContinuationToken")),
-    ];
-  };
-  const newDirectory = () =>
-    dialog(
-      "New directory",
-      field("directory", "Name", {
-        required: true,
-        hint: "A directory exists as long as it contains an object.",
-      }),
-      ({ directory }) => go("buckets", { bucket, prefix: prefix + directory.replace(/\/?$/, "/") }),
-      { label: "Open" },
-    );
-  const element = card(
-    null,
-    [
-      filter("starts", "Filter by prefix"),
-      canWrite() && [button("New directory", newDirectory), uploadButton(bucket, prefix)],
-    ],
-    live(list),
-  );
-  if (canWrite()) acceptDrops(element, bucket, prefix);
-  return element;
 }
 
 function search({ bucket, prefix, q, after }) {
@@ -360,9 +301,6 @@ const setLogging = (bucket, enabled) =>
 
 /** Adds a statement that accepts the access logs of `source` to the policy of `target`. */
 async function grantLogDelivery(source, target, prefix) {
-  const [resource, query] = [{ bucket: target }, { policy: true }];
-  const stored = (await s3("GET", resource, { query }).catch(nullIfMissing))?.responseText;
-  const policy = stored ? JSON.parse(stored) : { Version: "2012-10-17", Statement: [] };
   const grant = {
     Effect: "Allow",
     Principal: { Service: "logging.s3.amazonaws.com" },
@@ -370,9 +308,8 @@ async function grantLogDelivery(source, target, prefix) {
     Resource: `arn:aws:s3:::${target}/${prefix}*`,
     Condition: { ArnLike: { "aws:SourceArn": `arn:aws:s3:::${source}` } },
   };
-  const isOther = (statement) => JSON.stringify(statement) !== JSON.stringify(grant);
-  policy.Statement = [...[policy.Statement].flat().filter(isOther), grant];
-  await s3("PUT", resource, { query, body: JSON.stringify(policy, null, 2) });
+  const isSame = (statement) => JSON.stringify(statement) === JSON.stringify(grant);
+  await replaceStatements(target, isSame, grant);
 }
 
 function enableLogging(bucket) {
@@ -427,6 +364,8 @@ function settings({ bucket }) {
         "Keeps the previous version when an object is overwritten or deleted.",
       ),
       bucketLock(bucket, lock, versioning === "enabled"),
+      live(() => publicAccess(bucket)),
+      live(() => cors(bucket)),
       setting(
         "Consistency",
         default_consistency,

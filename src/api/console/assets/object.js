@@ -1,15 +1,15 @@
 // The page of one object: preview, properties, tags, versions and share links.
 
-import { PAGE_SIZE, canWrite, nullIfMissing, path, post, request } from "./api.js";
-import { bytes, describeData, time, toBase64 } from "./format.js";
+import { PAGE_SIZE, canWrite, nullIfMissing, path, post } from "./api.js";
+import { bytes, time } from "./format.js";
 import { versionLock } from "./lock.js";
+import { preview } from "./preview.js";
 import { all, decodedKey, getXml, s3, s3Url, sendXml, text, xml } from "./s3.js";
 import {
   actions,
   badge,
   button,
   card,
-  code,
   dangerButton,
   dialog,
   empty,
@@ -20,17 +20,11 @@ import {
   header,
   link,
   live,
-  muted,
   name,
   pager,
   showCopyable,
   table,
 } from "./ui.js";
-
-/** Formats that cannot contain scripts. SVG and HTML are displayed as source text. */
-const IMAGE_TYPES = ["png", "jpeg", "gif", "webp", "avif"].map((format) => `image/${format}`);
-const IMAGE_BYTES_MAX = 8 << 20;
-const TEXT_BYTES_MAX = 64 << 10;
 
 export function breadcrumbs(bucket, prefix) {
   const directories = [...prefix.matchAll(/([^/]*)\//g)].map(({ 0: segment, 1: label, index }) => [
@@ -106,7 +100,7 @@ async function details(object) {
       // Browsers cannot decode a range of a compressed response.
       head.getResponseHeader("Content-Encoding")
         ? empty("This object is compressed", "Download it to see its content.")
-        : live(() => preview(object, Number(size), type?.split(";")[0].trim().toLowerCase())),
+        : preview(object, Number(size), type),
     ),
     h(
       ".stack",
@@ -142,32 +136,6 @@ const decodeMetadata = (value) =>
     (_, word) =>
       new TextDecoder().decode(Uint8Array.from(atob(word), (byte) => byte.charCodeAt(0))),
   );
-
-async function preview({ bucket, key, version }, size, type) {
-  if (!size) return empty("This object is empty");
-  const isImage = IMAGE_TYPES.includes(type) && size <= IMAGE_BYTES_MAX;
-  const length = isImage ? size : Math.min(size, TEXT_BYTES_MAX);
-  const response = await request("GET", path`s3/${bucket}/${key}`, {
-    query: { versionId: version },
-    headers: { Range: `bytes=0-${length - 1}` },
-  });
-  const data = new Uint8Array(await response.arrayBuffer());
-  // A data URL has an opaque origin, unlike a blob URL.
-  if (isImage)
-    return h(
-      ".body",
-      h("img.preview", {
-        src: `data:${type};base64,${toBase64(data)}`,
-        alt: "Preview of the object",
-      }),
-    );
-  const isPrefix = length < size;
-  return h(
-    ".body.stack",
-    code(describeData(data, { isPrefix })),
-    isPrefix && muted("Download the object to see all of it."),
-  );
-}
 
 async function tags(object) {
   const query = { tagging: true };
@@ -224,7 +192,7 @@ function share({ bucket, key, version }) {
       showCopyable(
         "Share link",
         `Anyone with this link can download the object until ${time(expires_at)}.`,
-        url,
+        { Link: url },
       );
     },
     { label: "Create link" },

@@ -12,6 +12,7 @@ import {
   header,
   link,
   live,
+  meter,
   muted,
   prose,
   table,
@@ -19,6 +20,8 @@ import {
 } from "./ui.js";
 
 const POLL_MS = 2000;
+/** Usage and capacity change slowly, and each query involves all nodes of a region. */
+const SLOW_POLL_MS = 30_000;
 const SAMPLES_MAX = 90;
 /** Larger clusters are drawn as a tree. */
 const ELLIPSE_REGIONS_MAX = 6;
@@ -27,8 +30,21 @@ const ELLIPSE_REGIONS_MAX = 6;
 const samples = [];
 let previous = { at: 0, counters: new Map() };
 
+const slowResponses = new Map();
+
+/** Returns a response that is at most `SLOW_POLL_MS` old, or null if the request fails. */
+async function getRecent(url, target) {
+  const id = `${url} ${target}`;
+  const cached = slowResponses.get(id);
+  if (cached && performance.now() - cached.at < SLOW_POLL_MS) return cached.body;
+  const body = await get(url, { target }).catch(() => null);
+  if (body) slowResponses.set(id, { at: performance.now(), body });
+  return body;
+}
+
 export function overviewPage() {
   const { cluster, version } = state.topology;
+  slowResponses.clear();
   return [
     header("Overview", `Cluster ${cluster}, running Atoll ${version}`),
     live(overview, POLL_MS),
@@ -37,9 +53,11 @@ export function overviewPage() {
 
 async function loadRegion(name) {
   const digest = get("cluster/digest", { target: name }).catch(() => null);
+  const storage = getRecent("cluster/storage", name);
   try {
     const nodes = await nodeStatuses(name);
-    return { name, nodes, health: nodes[0].state, peers: nodes[0].peers, digest: await digest };
+    const { state: health, peers } = nodes[0];
+    return { name, nodes, health, peers, digest: await digest, space: spaceOf(await storage) };
   } catch (error) {
     if (name === state.topology.region) throw error;
     return { name, nodes: [], health: "unreachable", peers: [] };
@@ -57,6 +75,7 @@ function loadPlacement({ name: placement, regions }) {
 }
 
 async function overview() {
+  const namespaces = getRecent("data");
   const placements = Promise.all(state.topology.placements.map(loadPlacement));
   const regions = await Promise.all(regionNames().map(loadRegion));
   const nodes = regions.flatMap((region) => region.nodes);
@@ -77,6 +96,9 @@ async function overview() {
         healthy === regions.length ? "good" : "warn",
       ),
       convergence(regions, ...(await placements).filter(({ length }) => length)),
+      failureTolerance(regions),
+      capacity(regions),
+      contents(await namespaces),
       tile("Requests/s", number(rate), sparkline(samples.map((sample) => sample.rate))),
       tile(
         "Mean latency",
@@ -142,6 +164,66 @@ function recordTraffic(nodes) {
 
 const tile = (title, value, detail, tone = "") =>
   h("section.card.tile", h("h2", title), h(`strong.${tone}`, value), detail);
+
+/** Adds up the disks of a region that are in service. Returns null if there are none. */
+function spaceOf(storage) {
+  const disks = (storage?.nodes ?? [])
+    .flatMap((node) => node.disks ?? [])
+    .filter(({ state }) => ["healthy", "full"].includes(state));
+  const total = sumOf(disks, "total_bytes");
+  return total ? { total, free: sumOf(disks, "available_bytes") } : null;
+}
+
+const sumOf = (rows, field) => rows.reduce((sum, row) => sum + (row[field] ?? 0), 0);
+
+/** Shows the region with the least free space, because regions replicate the same data. */
+function capacity(regions) {
+  const known = regions.filter(({ space }) => space);
+  const [fullest] = known.sort((one, other) => one.space.free - other.space.free);
+  if (!fullest) return tile("Capacity", "Unknown", muted("No usable disks were reported"), "warn");
+  const { total, free } = fullest.space;
+  const detail = meter(total - free, total, `of ${bytes(total)} in ${fullest.name}`);
+  return tile("Capacity", `${bytes(free)} free`, detail, free < total / 10 ? "warn" : "");
+}
+
+function contents(list) {
+  const summary = (title, container, isIncluded) => {
+    if (!list) return tile(title, "Unknown", muted("The usage query failed"), "warn");
+    // Names that end with a slash are the totals of tenants.
+    const rows = list.usage.filter((row) => !row.namespace.endsWith("/") && isIncluded(row));
+    const qualifier = list.unreachable_placements ? "At least " : "";
+    const detail = `${bytes(sumOf(rows, "used_bytes"))} in ${count(rows.length, container)}`;
+    return tile(title, qualifier + number(sumOf(rows, "used_records")), muted(detail));
+  };
+  return [
+    summary("Objects", "bucket", (row) => row.is_bucket),
+    summary("Records", "namespace", (row) => !row.is_bucket),
+  ];
+}
+
+/** Shows how many more regions, and nodes in a region, can fail without losing replicated data. */
+function failureTolerance(regions) {
+  const result = (value, detail, tone) => tile("Failure tolerance", value, muted(detail), tone);
+  const reports = regions
+    .filter(({ nodes, health }) => nodes.length && health !== "recovering")
+    .map(({ name, nodes, peers }) => ({ name, peers, ...nodes[0].durability }));
+  const failed = reports.find(({ state }) => ["lost", "unavailable"].includes(state));
+  if (failed) return result("None", `Data is ${failed.state} in ${failed.name}`, "bad");
+  if (!reports.length || reports.some((report) => report.failure_tolerance == null))
+    return result("Unknown", "Waiting for a survey of the data", "warn");
+  const nodes = Math.min(...reports.map((report) => report.failure_tolerance));
+  const linked = reports.filter(({ peers }) => peers.some(({ link }) => link === "up"));
+  const groups = [regionNames(), ...state.topology.placements.map(({ regions }) => regions)];
+  const replicas = groups.map((group) => linked.filter(({ name }) => group.includes(name)).length);
+  const spare = Math.min(...replicas) - 1;
+  if (spare < 1) {
+    const scope = replicas[0] > 1 ? "A placement has" : "The data has";
+    return result(count(nodes, "node"), `${scope} no spare region`, nodes ? "" : "warn");
+  }
+  const isIntact = linked.filter(({ state }) => state === "complete").length === regions.length;
+  const detail = `${count(nodes, "node")} within a region`;
+  return result(count(spare, "region"), detail, isIntact ? "good" : "warn");
+}
 
 /** Describes the first group of regions that has not converged. */
 function convergence(regions, ...otherGroups) {
@@ -307,11 +389,13 @@ function vertex({ name, health, nodes, digest, x, y }) {
 
 const durability = (regions) =>
   table(
-    regions.map(({ name, nodes }) => ({ name, ...nodes[0]?.durability })),
+    regions.map(({ name, nodes, space }) => ({ name, space, ...nodes[0]?.durability })),
     {
       Region: ({ name }) => h("strong", name),
       Data: ({ state = "unknown" }) => badge(state),
       Survives: survives,
+      "Disk space": ({ space }) =>
+        space ? `${bytes(space.free)} free of ${bytes(space.total)}` : "–",
     },
   );
 

@@ -24,7 +24,7 @@ function send(method, resource, { query, body, headers, onProgress, signal } = {
       // Copies and completions can report an error after sending status 200.
       // Parsing a body that is not XML would make Chromium log a CSP violation.
       const isXml = xhr.responseText.trimStart().startsWith("<");
-      const error = isXml ? xhr.responseXML?.querySelector("Error") : null;
+      const error = isXml ? xhr.responseXML?.querySelector("Error:root") : null;
       if (xhr.status < 400 && !error) return resolve(xhr);
       const isProblem = xhr.getResponseHeader("Content-Type")?.includes("json") && xhr.responseText;
       const detail = isProblem ? JSON.parse(xhr.responseText).detail : text(error, "Message");
@@ -50,6 +50,25 @@ export const all = (element, selector) => [...(element?.querySelectorAll(selecto
 /** Reads a key from a listing that was requested with `encoding-type=url`. */
 export const decodedKey = (element, selector) =>
   decodeURIComponent(text(element, selector).replaceAll("+", " "));
+
+/** Returns one page of a listing: directories with a `prefix`, then objects with a `key`. */
+export async function listObjects(bucket, query, cursor) {
+  const page = await getXml(
+    { bucket },
+    { "list-type": 2, "encoding-type": "url", "continuation-token": cursor, ...query },
+  );
+  if (!page) throw new Error(`The listing of ${bucket} is not valid XML.`);
+  const entries = [
+    ...all(page, "CommonPrefixes").map((entry) => ({ prefix: decodedKey(entry, "Prefix") })),
+    ...all(page, "Contents").map((entry) => ({
+      key: decodedKey(entry, "Key"),
+      size: Number(text(entry, "Size")),
+      modified: Date.parse(text(entry, "LastModified")),
+      etag: text(entry, "ETag"),
+    })),
+  ];
+  return { entries, next: text(page, "NextContinuationToken") };
+}
 
 const documentForXml = document.implementation.createDocument(null, "");
 

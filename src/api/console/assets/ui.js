@@ -44,6 +44,7 @@ export function patch(parent, ...content) {
         if (node.getAttribute(name) !== value) node.setAttribute(name, value);
       }
       for (const handler of ["onclick", "onchange", "onsubmit"]) node[handler] = next[handler];
+      if (node.type === "checkbox") node.checked = next.checked;
       patch(node, ...next.childNodes);
     }
   });
@@ -89,7 +90,9 @@ export function route() {
   return { page, params: Object.fromEntries(new URLSearchParams(query)) };
 }
 
-const hrefWith = (changes) => href(route().page, { ...route().params, after: null, ...changes });
+/** Returns the URL of the first page of the current view, with changed parameters. */
+export const hrefWith = (changes) =>
+  href(route().page, { ...route().params, after: null, ...changes });
 
 /** Creates a tab bar and the selected view. `views` maps tab names to functions. */
 export function tabs(params, kept, views) {
@@ -157,6 +160,8 @@ const ICONS = {
   search: "M10 4a6 6 0 100 12 6 6 0 000-12m5 11 5 5",
   directory: "M3 5h6l2 3h10v11H3z",
   file: "M6 3h8l4 4v14H6zm7 0v5h5",
+  ascending: "M7 14l5-5 5 5",
+  descending: "M7 10l5 5 5-5",
   theme: "M20 14A8 8 0 1110 4a7 7 0 0010 10",
 };
 export const icon = (name) =>
@@ -233,8 +238,10 @@ export const badge = (state, tone = toneOf(state)) => h(`span.badge.${tone}`, wo
 export const meter = (value, max, label) =>
   h(".meter", label, h("progress", { value, max: max || 1, "aria-label": label }));
 
+const plainHeading = (label) => h("th", { scope: "col", "data-label": label }, label);
+
 /** Creates a table. `columns` maps headings to functions of a row, the first of which identifies it. */
-export function table(rows, columns, whenEmpty) {
+export function table(rows, columns, whenEmpty, heading = plainHeading) {
   if (!rows.length) return whenEmpty;
   const shown = Object.entries(columns).filter(([, cell]) => cell);
   const render = (row) => {
@@ -243,7 +250,7 @@ export function table(rows, columns, whenEmpty) {
     );
     return h("tr", { "data-key": cells[0].textContent }, cells);
   };
-  const headings = shown.map(([label]) => h("th", { scope: "col", "data-label": label }, label));
+  const headings = shown.map(([label]) => heading(label));
   return h(".table", h("table", h("thead", h("tr", headings)), h("tbody", rows.map(render))));
 }
 
@@ -260,6 +267,28 @@ export function toast(tone, message) {
     ),
   );
   if (tone === "good") setTimeout(() => element.remove(), 4000);
+}
+
+/**
+ * Runs a task that continues while the user visits other pages, and shows its result. The task
+ * receives the `signal` of a Cancel button and a function to `show` its progress.
+ */
+export async function inBackground(task) {
+  const cancellation = new AbortController();
+  const { signal } = cancellation;
+  addEventListener("beforeunload", (event) => event.preventDefault(), { signal });
+  const progress = h("");
+  const cancel = button("Cancel", () => cancellation.abort(new Error("the task was canceled")));
+  const panel = notify(h(".notice", { "aria-live": "off" }, progress, cancel));
+  try {
+    const result = await task({ signal, show: (...content) => patch(progress, content) });
+    if (result) toast("good", result);
+  } catch (error) {
+    toast("bad", error.message);
+  }
+  cancellation.abort();
+  panel.remove();
+  refresh();
 }
 
 /** Runs an action unless it is already running. A string result is shown as a confirmation. */
@@ -379,18 +408,18 @@ export function dangerButton(label, resource, consequence, action, fields = () =
   );
 }
 
-/** Shows text for the user to copy. The clipboard API requires HTTPS or localhost. */
-export function showCopyable(title, explanation, value) {
-  const copy = (event) =>
-    navigator.clipboard.writeText(value).then(() => patch(event.target, "Copied"));
-  dialog(title, [
-    h("p", explanation),
-    field("text", "Value", {
-      value,
-      rows: 4,
-      readonly: true,
-      onfocus: (event) => event.target.select(),
-    }),
-    navigator.clipboard && h("button", { type: "button", onclick: copy }, "Copy"),
-  ]);
+/** Shows labeled values for the user to copy. The clipboard API requires HTTPS or localhost. */
+export function showCopyable(title, explanation, values) {
+  const row = ([label, value]) => {
+    const onclick = (event) =>
+      navigator.clipboard.writeText(value).then(() => patch(event.target, "Copied"));
+    const rows = Math.min(4, Math.ceil(value.length / 48));
+    const onfocus = (event) => event.target.select();
+    return h(
+      ".copyable",
+      field("text", label, { value, rows, readonly: true, onfocus }),
+      navigator.clipboard && h("button", { type: "button", title: `Copy: ${label}`, onclick }, "Copy"),
+    );
+  };
+  dialog(title, [h("p", explanation), Object.entries(values).map(row)]);
 }

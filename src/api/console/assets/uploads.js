@@ -1,14 +1,14 @@
 // File uploads, which continue while the user visits other pages.
 
-import { bytes, count } from "./format.js";
+import { withRetries } from "./api.js";
+import { bytes, count, visible } from "./format.js";
 import { s3, sendXml, text, xml } from "./s3.js";
-import { button, h, meter, name, notify, patch, refresh, toast } from "./ui.js";
+import { button, h, inBackground, meter, name, toast } from "./ui.js";
 
 const PART_BYTES = 8 << 20;
 const PARTS_MAX = 10_000;
 /** Leaves some of the browser's six connections per host for other requests. */
 const PARTS_IN_FLIGHT = 3;
-const ATTEMPTS = 5;
 
 /** Creates a button that opens the file picker. */
 export function uploadButton(bucket, prefix) {
@@ -54,24 +54,17 @@ async function filesIn(entry, prefix) {
   }
 }
 
-async function uploadAll(bucket, files) {
-  const cancellation = new AbortController();
-  const { signal } = cancellation;
-  addEventListener("beforeunload", (event) => event.preventDefault(), { signal });
-  const panel = notify(h(".notice", { "aria-live": "off" }));
+const uploadAll = (bucket, files) => inBackground((task) => uploadFiles(bucket, files, task));
+
+async function uploadFiles(bucket, files, { signal, show }) {
   const total = files.reduce((sum, { file }) => sum + file.size, 0);
   let [doneFiles, doneBytes] = [0, 0];
   try {
     for (const { key, file } of files) {
       const onProgress = (sent) =>
-        patch(
-          panel,
-          h(
-            "",
-            name(key),
-            meter(doneBytes + sent, total, `${bytes(doneBytes + sent)} of ${bytes(total)}`),
-          ),
-          button("Cancel", () => cancellation.abort(new Error("the upload was canceled"))),
+        show(
+          name(key),
+          meter(doneBytes + sent, total, `${bytes(doneBytes + sent)} of ${bytes(total)}`),
         );
       onProgress(0);
       const options = {
@@ -83,29 +76,14 @@ async function uploadAll(bucket, files) {
       else await putWithRetries({ bucket, key }, { ...options, body: file });
       [doneFiles, doneBytes] = [doneFiles + 1, doneBytes + file.size];
     }
-    toast("good", `Uploaded ${count(doneFiles, "file")}`);
+    return `Uploaded ${count(doneFiles, "file")}`;
   } catch (error) {
-    toast("bad", [
-      `Uploaded ${doneFiles} of ${count(files.length, "file")}. Stopped at `,
-      name(files[doneFiles].key),
-      `: ${error.message}`,
-    ]);
+    const done = `Uploaded ${doneFiles} of ${count(files.length, "file")}`;
+    throw new Error(`${done}. Stopped at ${visible(files[doneFiles].key)}: ${error.message}`);
   }
-  cancellation.abort();
-  panel.remove();
-  refresh();
 }
 
-async function putWithRetries(object, options) {
-  for (let attempt = 1; ; attempt++) {
-    try {
-      return await s3("PUT", object, options);
-    } catch (error) {
-      if (attempt === ATTEMPTS || ![0, 429, 502, 503, 504].includes(error.status)) throw error;
-      await new Promise((resolve) => setTimeout(resolve, 250 * 2 ** attempt));
-    }
-  }
-}
+const putWithRetries = (object, options) => withRetries(() => s3("PUT", object, options));
 
 async function uploadParts(object, file, { headers, onProgress, signal }) {
   const created = await s3("POST", object, { query: { uploads: true }, headers });

@@ -435,7 +435,12 @@ fn visible_namespaces(
             None => Some(api.namespaces.get(namespace).quota),
         };
         let is_known = placement.is_none_or(|name| !inventory.unreachable.contains(&name));
+        let is_bucket = match inventory.summaries.get(namespace) {
+            Some(summary) => summary.bucket.is_some(),
+            None => api.namespaces.get(namespace).bucket.is_some(),
+        };
         Some(NamespaceUse {
+            is_bucket,
             placement: placement.map(|name| name.to_string()),
             namespace: name.to_owned(),
             quota: describe_quota(quota.unwrap_or_default(), is_known.then_some(*usage)),

@@ -406,6 +406,7 @@ mod tests {
     fn table_shows_usage_and_quotas() {
         let namespace = |name: &str, quota_bytes: Option<u64>| NamespaceUse {
             namespace: name.to_owned(),
+            is_bucket: false,
             placement: None,
             quota: QuotaUse {
                 used_records: Some(1234),

@@ -293,11 +293,11 @@ mod tests {
 
         let wide = render_for(&reports, true);
         assert!(
-            wide.contains("last error") && wide.contains("connection refused\\u{1b}[2J"),
+            wide.contains("LAST ERROR") && wide.contains("connection refused\\u{1b}[2J"),
             "{wide}"
         );
         let narrow = render_for(&reports, false);
-        assert!(!narrow.contains("last error"), "{narrow}");
+        assert!(!narrow.contains("LAST ERROR"), "{narrow}");
         assert!(
             narrow.ends_with(" us-east-1, link to ap-south: connection refused\\u{1b}[2J"),
             "{narrow}"

@@ -185,6 +185,9 @@ pub struct NamespaceNames {
 pub struct NamespaceUse {
     /// Namespace name.
     pub namespace: String,
+    /// Whether the namespace is a bucket. Omitted if it is not, or if its placement is unreachable.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_bucket: bool,
     /// The placement that stores the namespace. Omitted if all regions store it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<String>,

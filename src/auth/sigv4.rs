@@ -12,7 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::{digest, hmac};
 
 /// The signing region. The protocol requires one, but nodes accept any value.
-const REGION: &str = "us-east-1";
+pub const REGION: &str = "us-east-1";
 
 /// All characters except the unreserved set of RFC 3986.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
@@ -26,14 +26,20 @@ pub const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
 /// Signs a request and all of its headers, which must include `Host`. `target` is the encoded path
 /// and query. `payload` is the hash of the body, or [`UNSIGNED`].
-pub fn sign(
+pub fn sign(line: (&str, &str), headers: &mut HeaderMap, key: (&str, &str), payload: &str, now: SystemTime) {
+    sign_in_region(REGION, line, headers, key, payload, now);
+}
+
+/// Like [`sign`], for a store that checks the signing region.
+pub fn sign_in_region(
+    region: &str,
     (method, target): (&str, &str),
     headers: &mut HeaderMap,
     (id, secret): (&str, &str),
     payload: &str,
     now: SystemTime,
 ) {
-    let (time, scope) = time_and_scope(now);
+    let (time, scope) = time_and_scope(now, region);
     for (name, text) in [("x-amz-date", time.as_str()), ("x-amz-content-sha256", payload)] {
         let value = HeaderValue::from_str(text).expect("both are letters, digits and hyphens");
         headers.insert(HeaderName::from_static(name), value);
@@ -80,7 +86,7 @@ pub fn presign(
     now: SystemTime,
 ) -> String {
     let encode = |text: &str| utf8_percent_encode(text, RESERVED).to_string();
-    let (time, scope) = time_and_scope(now);
+    let (time, scope) = time_and_scope(now, REGION);
     let credential = format!("{id}/{scope}");
     let mut sorted = BTreeMap::from([
         ("X-Amz-Algorithm", "AWS4-HMAC-SHA256"),
@@ -106,10 +112,10 @@ pub fn presign(
     )
 }
 
-fn time_and_scope(now: SystemTime) -> (String, String) {
+fn time_and_scope(now: SystemTime, region: &str) -> (String, String) {
     let time = humantime::format_rfc3339_seconds(now).to_string();
     let time = time.replace(['-', ':'], "");
-    let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);
+    let scope = format!("{}/{region}/s3/aws4_request", &time[..8]);
     (time, scope)
 }
 

@@ -89,8 +89,12 @@ impl ClientTls {
     /// Creates settings for the server with the given host name or IP address. Trusts the CAs in
     /// the file `ca_file`, or the system CAs if it is `None`.
     pub fn new(host: &str, ca_file: Option<&Path>) -> Result<Self, TrustError> {
+        Self::with_config(host, client_config(roots(ca_file)?))
+    }
+
+    /// Creates settings that verify the server as `config` specifies.
+    pub fn with_config(host: &str, config: Arc<ClientConfig>) -> Result<Self, TrustError> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| TrustError::Name(host.to_owned()))?;
-        let config = client_config(roots(ca_file)?);
         Ok(Self { config, name })
     }
 

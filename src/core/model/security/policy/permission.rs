@@ -70,6 +70,14 @@ const UNSUPPORTED_S3_ACTIONS: &str = "GetAccelerateConfiguration GetAnalyticsCon
     ReplicateTags";
 
 impl Permission {
+    /// Returns the permissions that an action name covers. The name may contain wildcards.
+    #[must_use]
+    pub fn matching(name: &str) -> Vec<Self> {
+        let set = PermissionSet::from_names(&[name.to_owned()]).unwrap_or(PermissionSet(0));
+        let all = ALL.iter().map(|(permission, ..)| *permission);
+        all.filter(|permission| set.contains(*permission)).collect()
+    }
+
     /// Returns the minimum role that has this permission in the absence of policies.
     #[must_use]
     pub fn role(self) -> Role {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use atoll_cluster::EngineState;
 use atoll_coordinator::Coordinator;
 use atoll_coordinator::consistency::RemoteLookups;
-use atoll_core::config::ClusterConfig;
+use atoll_core::config::{Api, ClusterConfig};
+use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use atoll_core::model::objects::Day;
 use atoll_objects::{MissingObjects, Objects};
@@ -16,6 +17,7 @@ use crate::placements::EngineRouter;
 use crate::relay::Relay;
 use crate::responses::region_header;
 use crate::s3::access_log::AccessLogBuffer;
+use crate::s3::request::hosts::{HostNames, LOCAL_WEBSITE_DOMAIN};
 use crate::s3::state::S3Api;
 use crate::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::v1::auth::throttle::SignInThrottle;
@@ -197,30 +199,64 @@ impl EngineApiParts<'_> {
 }
 
 fn api_settings(config: &ClusterConfig, state: &EngineState) -> ApiSettings {
+    let public = |api| {
+        config
+            .public_url(state.identity.region, api)
+            .map(ToString::to_string)
+    };
+    let preferred = config.public_url(state.identity.region, Api::Http);
+    let s3_urls: Vec<_> = config
+        .nodes()
+        .filter_map(|(region, node)| Some((region.id, config.s3_url(&node.id)?)))
+        .collect();
     ApiSettings {
         write_timeout: config.http.request_timeout,
         body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
-        node_urls: config.http_urls(),
+        node_urls: regional_urls(config, Api::Http, &config.http_urls()),
         secondaries: config.secondaries.clone(),
         zones: config
             .nodes()
             .filter_map(|(_, node)| Some((node.id.to_string(), node.zone.as_ref()?.to_string())))
             .collect(),
-        s3_url: config.s3_url(&state.identity.node),
-        s3_urls: config
-            .nodes()
-            .filter_map(|(region, node)| Some((region.id, config.s3_url(&node.id)?)))
+        s3_url: public(Api::S3).or_else(|| config.s3_url(&state.identity.node)),
+        regional_s3_urls: regional_urls(config, Api::S3, &s3_urls),
+        s3_urls,
+        public_http_urls: preferred
+            .into_iter()
+            .chain(config.all_public_urls(Api::Http))
+            .cloned()
             .collect(),
-        s3_domains: config
-            .dns
-            .iter()
-            .flat_map(|dns| dns.s3_domains())
-            .chain(config.objects.domain.clone())
-            .collect(),
+        website_url: public(Api::Website).or_else(|| local_website_url(config, state)),
+        regional_website_urls: regional_urls(config, Api::Website, &[]),
+        host_names: HostNames::new(config),
         dns: config.dns.clone(),
         s3_global_names: config.objects.global_names,
         s3_acls: config.objects.acls,
         lifecycle_day: Day(config.objects.lifecycle_day),
         sinks: config.sinks.clone(),
     }
+}
+
+/// Returns each region's own public URL, or else its entries in `node_urls`.
+fn regional_urls(
+    config: &ClusterConfig,
+    api: Api,
+    node_urls: &[(RegionId, String)],
+) -> Vec<(RegionId, String)> {
+    let mut urls = Vec::new();
+    for region in config.region_ids() {
+        match config.regional_url(region, api) {
+            Some(url) => urls.push((region, url.to_string())),
+            None => urls.extend(node_urls.iter().filter(|(id, _)| *id == region).cloned()),
+        }
+    }
+    urls
+}
+
+/// Returns the base URL of websites for a browser on the node's machine.
+fn local_website_url(config: &ClusterConfig, state: &EngineState) -> Option<String> {
+    let (_, node) = config.node(&state.identity.node).ok()?;
+    let port = node.s3_listen.as_ref()?.port();
+    let scheme = if config.https.is_some() { "https" } else { "http" };
+    Some(format!("{scheme}://{LOCAL_WEBSITE_DOMAIN}:{port}"))
 }

@@ -5,11 +5,11 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 
 use crate::problem::{Code, Problem};
-use crate::server::Encrypted;
+use crate::public_url;
 
 /// Maximum size of a value. Browsers silently discard cookies of more than 4096 bytes.
 const VALUE_BYTES_MAX: usize = 4000;
-/// Maximum number of cookies with the same name that are decrypted for one request.
+/// Maximum number of cookies with the same name in one request.
 const CANDIDATES_MAX: usize = 4;
 
 pub(super) struct Cookie {
@@ -54,21 +54,28 @@ impl Cookie {
                 .strip_prefix(self.name)?
                 .strip_prefix('=')
         });
-        values
-            .take(CANDIDATES_MAX)
-            .find_map(|value| T::open(auth_key, value))
+        let values: Vec<&str> = values.take(CANDIDATES_MAX + 1).collect();
+        let mut tickets = values.iter().filter_map(|value| T::open(auth_key, value));
+        // A website on a sibling domain can add a cookie with the session of its author.
+        let ticket = tickets.next()?;
+        (tickets.next().is_none() && values.len() <= CANDIDATES_MAX).then_some(ticket)
     }
 
     /// Sets the cookie until the browser is closed. Clears it if `ticket` is absent or too large.
     pub(super) fn write(&self, request: &Parts, response: &mut HeaderMap, ticket: Option<&str>) {
         let ticket = ticket.filter(|ticket| ticket.len() <= VALUE_BYTES_MAX);
         let text = format!(
-            "{}={}; Path={}; HttpOnly; SameSite={}{}{}",
+            "{}={}; Path={}{}; HttpOnly; SameSite={}{}{}",
             self.name,
             ticket.unwrap_or_default(),
+            public_url::prefix(&request.extensions),
             self.path,
             if self.is_strict { "Strict" } else { "Lax" },
-            if is_https(request) { "; Secure" } else { "" },
+            if public_url::is_https(request) {
+                "; Secure"
+            } else {
+                ""
+            },
             if ticket.is_none() { "; Max-Age=0" } else { "" },
         );
         response.append(
@@ -76,16 +83,6 @@ impl Cookie {
             HeaderValue::try_from(text).expect("tickets are Base64"),
         );
     }
-}
-
-/// Returns whether the browser uses HTTPS. The proxy need not be trusted, because a forged header
-/// affects only the sender's own sign-in.
-pub(super) fn is_https(request: &Parts) -> bool {
-    request.extensions.get::<Encrypted>().is_some()
-        || request
-            .headers
-            .get("x-forwarded-proto")
-            .is_some_and(|scheme| scheme == "https")
 }
 
 /// Requires a custom header. Pages from other origins can send it only after a CORS preflight,

@@ -28,6 +28,7 @@
 //! - `relay`: execution on another node (`Atoll-Target`)
 //! - `placements`: routing to the engine that stores a namespace
 //! - `peer_http`: HTTP between nodes, for `relay` and `placements`
+//! - `public_url`: the client's URL behind a proxy
 //! - `console`: the web console's files
 //! - `path`, `query`, `headers` and `body`: request parsing
 //! - `parsing`: memory accounting for parsed input
@@ -94,6 +95,7 @@ pub mod path;
 pub mod peer_http;
 mod placements;
 mod problem;
+mod public_url;
 mod query;
 mod redact;
 #[doc(hidden)]
@@ -124,6 +126,7 @@ use futures_util::future::BoxFuture;
 use tower::Service;
 
 use crate::console::stored_content::BrowserUse;
+use crate::s3::request::hosts::Addressing;
 
 // The parsers of the data API that the fuzzer calls.
 
@@ -173,6 +176,14 @@ impl ApiService {
 
     /// Starts a request that arrived on the HTTP port.
     fn call_http_port(&self, mut request: Request) -> Result<ResponseFuture, Problem> {
+        public_url::apply(&self.global.s3.settings.public_http_urls, &mut request);
+        // Cookies ignore ports, so the console must not be usable under the name of a website.
+        let is_browser = !matches!(BrowserUse::of(request.headers()), Ok(None));
+        if is_browser && Addressing::of(&self.global.s3, request.headers()).is_website() {
+            let detail = "this host name belongs to a website, which is served on the S3 port: use \
+                 another name for the console and the native API";
+            return Err(Problem::new(Code::Forbidden, detail));
+        }
         if let Some(response) = console::serve(&request).transpose()? {
             return Ok(Box::pin(ready(Ok(response))));
         }

@@ -42,11 +42,15 @@ impl RequestKind {
         Self::new(Some(routes::all().count() + 1), verb, None)
     }
 
+    pub(crate) fn for_website(verb: Option<Verb>) -> Self {
+        Self::new(Some(routes::all().count() + 2), verb, None)
+    }
+
     /// Returns the number of possible label combinations.
     #[must_use]
     pub fn count() -> usize {
-        // Unmatched paths, S3 and relayed requests each have an extra slot.
-        (routes::all().count() + 3) * VERBS * LEVELS
+        // Unmatched paths, S3, relayed and website requests each have an extra slot.
+        (routes::all().count() + 4) * VERBS * LEVELS
     }
 
     /// Returns the label combination with the given index, which must be less than [`Self::count`].
@@ -68,14 +72,15 @@ impl RequestKind {
     }
 
     /// Returns the path template, such as `/v1/data/{namespace}/registers/{key}`. Returns `s3` for
-    /// all S3 requests, `relay` for relayed requests and `unmatched` for unknown paths.
+    /// all S3 requests, `relay` for relayed requests, `website` for websites and `unmatched` for
+    /// unknown paths.
     #[must_use]
     pub fn route(self) -> &'static str {
         let Some(index) = self.endpoint else {
             return "unmatched";
         };
-        let mut names = routes::all().map(|endpoint| endpoint.path).chain(["s3"]);
-        names.nth(index).unwrap_or("relay")
+        let mut names = routes::all().map(|endpoint| endpoint.path).chain(["s3", "relay"]);
+        names.nth(index).unwrap_or("website")
     }
 
     /// Returns the method name, or `OTHER` for unsupported methods.

@@ -16,7 +16,7 @@ use atoll_coordinator::consistency::Sessions;
 use atoll_coordinator::namespaces::{Confirmations, SettingsStore};
 use atoll_coordinator::request::{Admitter, Executor};
 use atoll_coordinator::routing::{ClusterRegions, PlacementRouter};
-use atoll_core::config::{DnsConfig, SinkConfig};
+use atoll_core::config::{DnsConfig, PublicUrl, SinkConfig};
 use atoll_core::model::cluster::Secondary;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::objects::Day;
@@ -37,6 +37,7 @@ use bytes::Bytes;
 
 use crate::placements::{EngineRouter, Residency};
 use crate::relay::Relay;
+use crate::s3::request::hosts::HostNames;
 use crate::v1::auth::throttle::SignInThrottle;
 
 /// Callback that renders the node's metrics. A callback is needed because the metrics registry
@@ -49,18 +50,25 @@ pub struct ApiSettings {
     pub write_timeout: Duration,
     /// Timeout for receiving a request body.
     pub body_timeout: Duration,
-    /// URL of the native API of every node in `regions.toml`, with the node's region.
+    /// URLs of the native API in each region: its public URL, or else the URLs of its nodes.
     pub node_urls: Vec<(RegionId, String)>,
     /// The secondaries in `regions.toml`.
     pub secondaries: BTreeMap<RegionId, Secondary>,
     /// Zones in `regions.toml`, by node name.
     pub zones: BTreeMap<String, String>,
-    /// URL of this node's S3 endpoint. `None` if S3 is disabled.
+    /// The public S3 URL, or else the URL of this node's S3 endpoint. `None` if S3 is disabled.
     pub s3_url: Option<String>,
     /// URL of every S3 endpoint in `regions.toml`, with its region.
     pub s3_urls: Vec<(RegionId, String)>,
-    /// Base domains for virtual-hosted-style S3 requests. The first match applies.
-    pub s3_domains: Vec<String>,
+    /// The S3 URLs to which clients are redirected, with their regions.
+    pub(crate) regional_s3_urls: Vec<(RegionId, String)>,
+    /// The public URLs of the HTTP port, starting with the preferred URL of this region.
+    pub(crate) public_http_urls: Vec<PublicUrl>,
+    /// URL whose subdomains are the websites. `None` if S3 is disabled.
+    pub(crate) website_url: Option<String>,
+    /// The base URLs of websites that lead to one region.
+    pub(crate) regional_website_urls: Vec<(RegionId, String)>,
+    pub(crate) host_names: HostNames,
     pub dns: Option<DnsConfig>,
     /// Whether bucket names are unique across the cluster rather than per tenant.
     pub s3_global_names: bool,

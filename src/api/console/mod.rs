@@ -12,7 +12,7 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Method, Response, StatusCode, header};
 
 use crate::problem::{Code, HttpResult, Problem};
-use crate::{headers, responses};
+use crate::{headers, public_url, responses};
 
 const ETAG_HEX_DIGITS: usize = 32;
 
@@ -108,8 +108,13 @@ impl Asset {
     }
 }
 
-/// Handles a request for a console file. Returns `None` if the path is outside `/console`.
+/// Handles a request for a console file. Returns `None` for any other request.
 pub(super) fn serve(request: &Request) -> Option<HttpResult> {
+    let is_visit = matches!(*request.method(), Method::GET | Method::HEAD) && request.body().is_end_stream();
+    // An S3 client that lists buckets on the wrong port needs an error instead.
+    if is_visit && request.uri().path() == "/" && !request.headers().contains_key("x-amz-date") {
+        return Some(Ok(redirect(request)));
+    }
     let name = match request.uri().path().strip_prefix("/console")? {
         "" => None,
         "/" => Some("index.html"),
@@ -127,7 +132,7 @@ pub(super) fn serve(request: &Request) -> Option<HttpResult> {
         )));
     }
     let Some(name) = name else {
-        return Some(Ok(redirect()));
+        return Some(Ok(redirect(request)));
     };
     Some(match ASSETS.iter().find(|asset| asset.name == name) {
         Some(asset) => Ok(asset.respond(request)),
@@ -135,12 +140,12 @@ pub(super) fn serve(request: &Request) -> Option<HttpResult> {
     })
 }
 
-/// Adds the trailing slash. The location has no scheme or host, so it is valid behind a proxy.
-fn redirect() -> Response<Body> {
+/// Redirects to the console. The location has no scheme or host, so it is valid behind a proxy.
+fn redirect(request: &Request) -> Response<Body> {
+    let path = format!("{}/console/", public_url::prefix(request.extensions()));
+    let location = HeaderValue::try_from(path).expect("the configuration validates the prefix");
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::FOUND;
-    response
-        .headers_mut()
-        .insert(header::LOCATION, HeaderValue::from_static("/console/"));
+    response.headers_mut().insert(header::LOCATION, location);
     response
 }

@@ -25,6 +25,7 @@
 //! | `request` | `Call`, routing, consistency levels and SDK retries |
 //! | `security` | Signatures, policies, ACLs, STS and auditing |
 //! | `protocol` | Bodies, checksums, forms, headers, XML and errors |
+//! | `website` | Static websites, which bypass s3s |
 //! | `access_log` | Server access logs |
 //! | `state` | The components that the handlers use |
 //!
@@ -70,6 +71,7 @@ pub(crate) mod security;
 pub(crate) mod state;
 #[doc(hidden)]
 pub mod table;
+mod website;
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
@@ -92,6 +94,7 @@ use crate::endpoints::Verb;
 use crate::headers::ATOLL_CONSISTENCY;
 use crate::placements::Routed;
 use crate::s3::buckets::cors;
+use crate::s3::protocol::headers::header_text;
 use crate::s3::protocol::rewriting::RewriteRoute;
 use crate::s3::protocol::{corrections, errors, forms};
 use crate::s3::request::call::Call;
@@ -159,7 +162,11 @@ pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response
             // Log first, because `finish` waits for the client, which may disconnect instead.
             record.finish(Some(&response), code.as_deref());
             call.end_audit(response.status(), code).await;
-            (response, RequestKind::for_s3(verb))
+            if call.addressing.is_website() {
+                (response, RequestKind::for_website(verb))
+            } else {
+                (response, RequestKind::for_s3(verb))
+            }
         }
     };
     finish(&call, &mut response).await;
@@ -179,6 +186,9 @@ pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response
 }
 
 async fn respond(call: &Arc<Call>) -> Response<Body> {
+    if call.addressing.is_website() {
+        return website::respond(call).await;
+    }
     if let Err(error) = call.charge_unidentified(0) {
         return errors::response(error);
     }
@@ -233,6 +243,10 @@ async fn prepare(call: &Call) -> errors::S3Result<()> {
 /// Also charges a large GET response to the client's admission limits. This happens last, because
 /// patching can replace the body.
 async fn correct_and_count(call: &Call, mut response: Response<Body>) -> (Response<Body>, Option<String>) {
+    if call.addressing.is_website() {
+        let code = header_text(response.headers(), website::ERROR_CODE).map(str::to_owned);
+        return (response, code);
+    }
     let mut code = corrections::correct(call, &mut response).await;
     if code.as_deref() == Some("NoSuchBucket")
         && call.is_retry()
@@ -263,8 +277,8 @@ fn service_builder(call: &Arc<Call>) -> S3ServiceBuilder {
         &*REQUEST_CONFIG
     };
     builder.set_config(Arc::clone(config));
-    if let Some(domain) = call.domain() {
-        builder.set_host(Domain(domain.to_owned()));
+    if let Some(bucket) = call.bucket_in_host() {
+        builder.set_host(HostedBucket(bucket.to_owned()));
     }
     builder
 }
@@ -301,7 +315,9 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
     if is_partial && response.status() == StatusCode::OK {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
-    sandbox(response.headers_mut());
+    if !call.addressing.is_website() {
+        sandbox(response.headers_mut());
+    }
     if response.status() == StatusCode::NOT_MODIFIED {
         *response.body_mut() = Body::empty();
         response.headers_mut().remove(header::CONTENT_TYPE);
@@ -340,8 +356,8 @@ fn skips_continue(headers: &HeaderMap) -> bool {
 }
 
 /// Adds headers that make browsers sandbox a stored web page in an opaque origin. Applies to every
-/// response, because a node cannot detect whether a proxy serves the admin API under the same host
-/// name (decision 0051).
+/// API response, because a node cannot detect whether a proxy serves the admin API under the same
+/// host name (decision 0051).
 fn sandbox(headers: &mut HeaderMap) {
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,
@@ -358,47 +374,11 @@ fn sandbox(headers: &mut HeaderMap) {
     }
 }
 
-/// Base domain for virtual-hosted-style requests. Any other host uses path-style addressing.
-struct Domain(String);
+/// Passes the bucket of a virtual-hosted request to s3s.
+struct HostedBucket(String);
 
-impl S3Host for Domain {
+impl S3Host for HostedBucket {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
-        Ok(match bucket_in_host(host, &self.0) {
-            Some(bucket) => VirtualHost::new(self.0.as_str()).with_bucket(bucket),
-            None => VirtualHost::new(host),
-        })
-    }
-}
-
-/// Extracts the bucket from a virtual host: `photos` from `photos.s3.example.org:9101` if the
-/// domain is `s3.example.org`.
-///
-/// Ignores case and a trailing dot. Otherwise such requests would fall back to path-style
-/// addressing, and the first path segment would be mistaken for the bucket.
-fn bucket_in_host<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
-    let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-    let name = name.strip_suffix('.').unwrap_or(name);
-    let (bucket, rest) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
-    bucket
-        .strip_suffix('.')
-        .filter(|_| rest.eq_ignore_ascii_case(domain))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bucket_is_parsed_from_virtual_host() {
-        for (host, bucket) in [
-            ("photos.s3.example.org:9101", Some("photos")),
-            ("my.photos.s3.example.org", Some("my.photos")),
-            ("photos.S3.Example.org.:9101", Some("photos")),
-            ("s3.example.org", None),
-            ("photoss3.example.org", None),
-            ("127.0.0.1:9101", None),
-        ] {
-            assert_eq!(bucket_in_host(host, "s3.example.org"), bucket, "{host}");
-        }
+        Ok(VirtualHost::new(host).with_bucket(self.0.as_str()))
     }
 }

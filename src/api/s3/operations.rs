@@ -20,6 +20,7 @@ use crate::s3::request::call::Call;
 use crate::s3::request::retries::recover;
 use crate::s3::security::acl;
 use crate::s3::table::S3Operation;
+use crate::s3::website::configuration as website;
 
 type Req<T> = S3Request<T>;
 type Resp<T> = S3Result<S3Response<T>>;
@@ -226,12 +227,17 @@ operations! {
     delete_bucket_encryption(DeleteBucketEncryptionInput) -> DeleteBucketEncryptionOutput
         |call, _| call.remove(Document::Encryption).await;
 
-    GetBucketWebsite "GET /{bucket}?website" requires GetBucketVersioning reveals Settings
+    GetBucketWebsite "GET /{bucket}?website" requires GetBucketWebsite reveals Settings
     get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput
-        |_, _| Err(error(
-            S3ErrorCode::NoSuchWebsiteConfiguration,
-            "the bucket has no website configuration",
-        ));
+        |call, _| website::get(call).await;
+
+    PutBucketWebsite "PUT /{bucket}?website" requires PutBucketWebsite reveals Settings
+    put_bucket_website(PutBucketWebsiteInput) -> PutBucketWebsiteOutput
+        |call, request| website::set(call, &request.input.website_configuration).await;
+
+    DeleteBucketWebsite "DELETE /{bucket}?website" requires DeleteBucketWebsite reveals Nothing
+    delete_bucket_website(DeleteBucketWebsiteInput) -> DeleteBucketWebsiteOutput
+        |call, _| website::delete(call).await;
 
     GetBucketReplication "GET /{bucket}?replication" requires GetBucketVersioning reveals Settings
     get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput

@@ -73,6 +73,12 @@ impl EngineScope {
         self.global_namespaces.resolve_bucket(own)
     }
 
+    /// Returns whether a bucket exists in any engine of the cluster.
+    #[must_use]
+    pub fn has_bucket(&self, bucket: &Namespace) -> bool {
+        self.global_namespaces.has_bucket(bucket)
+    }
+
     /// Returns the placed namespaces of a tenant, or of the whole cluster.
     #[must_use]
     pub fn placed_namespaces(&self, tenant: Option<Tenant>) -> Vec<(Namespace, PlacementName)> {

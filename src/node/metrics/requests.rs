@@ -63,7 +63,7 @@ impl RequestTable {
         for (index, stats) in self.0.iter().enumerate() {
             let Some(stats) = stats.get() else { continue };
             let route = RequestKind::from_index(index).route();
-            if route == "s3" || route.starts_with("/v1/data") {
+            if matches!(route, "s3" | "website") || route.starts_with("/v1/data") {
                 let server_errors = &stats.statuses[usize::from(500 - STATUS_MIN)..];
                 totals.errors += server_errors.iter().map(Counter::get).sum::<u64>();
                 totals.count += stats.statuses.iter().map(Counter::get).sum::<u64>();

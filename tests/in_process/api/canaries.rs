@@ -73,6 +73,11 @@ const SEEDS: &[(&str, &str)] = &[
         "<BucketLoggingStatus><LoggingEnabled><TargetBucket>canaryname</TargetBucket>\
          <TargetPrefix>a</TargetPrefix></LoggingEnabled></BucketLoggingStatus>",
     ),
+    (
+        "PUT /shared?website",
+        "<WebsiteConfiguration><IndexDocument><Suffix>canaryname</Suffix></IndexDocument>\
+         </WebsiteConfiguration>",
+    ),
     ("PUT /v1/data/shared", r#"{"search_index": true}"#),
     ("PUT /v1/data/shared/registers/known", "canaryvalue"),
     ("PUT /v1/data/shared/registers/canaryrecord", "canaryvalue"),
@@ -107,6 +112,7 @@ const CONTROLS: &[(&str, &str)] = &[
     ("ListObjectsV2", OBJECT_KEY),
     ("ListMultipartUploads", OBJECT_KEY),
     ("GetBucketLogging", NAME),
+    ("GetBucketWebsite", NAME),
     ("HeadObject", VALUE),
 ];
 

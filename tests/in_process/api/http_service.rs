@@ -26,7 +26,7 @@ const GET: &str = "GET /v1/data/shop/registers/k";
 async fn unknown_paths_return_404() {
     let server = TestServer::start().await;
     for path in [
-        "/",
+        "/index.html",
         "/v1",
         "/v1/data/shop/registers/a/b",
         "/v1/data/shop/registers/a/",

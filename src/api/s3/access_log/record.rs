@@ -46,7 +46,7 @@ const RESOURCES: &str = "CreateMultipartUpload=UPLOADS Uploads=UPLOADS Upload=UP
     Lifecycle=LIFECYCLE LifecycleConfiguration=LIFECYCLE NotificationConfiguration=NOTIFICATION \
     OwnershipControls=OWNERSHIP_CONTROLS PublicAccessBlock=PUBLIC_ACCESS_BLOCK Encryption=ENCRYPTION \
     LockConfiguration=OBJECT_LOCK_CONFIGURATION Retention=RETENTION LegalHold=LEGAL_HOLD \
-    RestoreObject=RESTORE";
+    RestoreObject=RESTORE Website=WEBSITE";
 
 /// The fields that differ between the records of one request. Empty fields are logged as `-`.
 #[derive(Default)]
@@ -292,6 +292,9 @@ impl<'a> PendingRecord<'a> {
             is_acl_required: bucket.settings.acls_enabled() && call.is_acl_required(&bucket.name, key),
             ..Record::default()
         };
+        if call.addressing.is_website() {
+            record.operation = format!("WEBSITE.{}.OBJECT", head.method);
+        }
         if let Some(response) = response {
             record.set_response(call, operation, response);
         }

@@ -25,7 +25,7 @@ use crate::s3::request::consistency;
 
 /// Size of a bucket configuration document above which a request yields to other tasks before
 /// parsing the document.
-const THROTTLED_BYTES_MIN: usize = 4096;
+pub(in crate::s3) const THROTTLED_BYTES_MIN: usize = 4096;
 
 /// A kind of bucket configuration document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +37,7 @@ pub(in crate::s3) enum Document {
     Policy,
     PublicAccessBlock,
     Tags,
+    Website,
 }
 
 impl Document {
@@ -49,6 +50,7 @@ impl Document {
             Self::Policy => bucket::POLICY,
             Self::PublicAccessBlock => bucket::PUBLIC_ACCESS_BLOCK,
             Self::Tags => bucket::TAGS,
+            Self::Website => bucket::WEBSITE,
         }
     }
 
@@ -64,6 +66,7 @@ impl Document {
             Self::Policy => ("NoSuchBucketPolicy", "policy"),
             Self::PublicAccessBlock => ("NoSuchPublicAccessBlockConfiguration", "public access block"),
             Self::Tags => ("NoSuchTagSet", "TagSet"),
+            Self::Website => ("NoSuchWebsiteConfiguration", "website configuration"),
         };
         custom_error(code, StatusCode::NOT_FOUND, format!("the bucket has no {label}"))
     }

@@ -37,19 +37,20 @@ use tokio::time::{Instant, timeout};
 
 use crate::access::Caller;
 use crate::body::RequestBody;
-use crate::s3::bucket_in_host;
+use crate::public_url;
 use crate::s3::protocol::body::SharedBody;
 use crate::s3::protocol::errors::{S3Error, error, invalid_argument, invalid_request};
 use crate::s3::protocol::forms::FormFields;
-use crate::s3::protocol::headers::{header_text, join_repeated};
+use crate::s3::protocol::headers::join_repeated;
 use crate::s3::request::gateway::Gateway;
+use crate::s3::request::hosts::Addressing;
 use crate::s3::request::retries::Invocation;
 use crate::s3::security::audit::Trail;
 use crate::s3::security::auth::Signer;
 use crate::s3::security::guard;
 use crate::s3::security::permissions::AccessAttempt;
 use crate::s3::state::S3Api;
-use crate::server::Encrypted;
+use crate::s3::website;
 
 /// State of a request that has passed the access check.
 #[derive(Clone)]
@@ -67,6 +68,7 @@ pub struct Call {
     pub api: Arc<S3Api>,
     /// The request line, headers and extensions.
     pub(in crate::s3) head: Parts,
+    pub(in crate::s3) addressing: Addressing,
     pub(in crate::s3) body: SharedBody,
     /// Request ID, included in the response and in logs.
     pub(in crate::s3) id: String,
@@ -145,7 +147,15 @@ impl OpenBucket {
 impl Call {
     pub fn new(api: Arc<S3Api>, request: HttpRequest, trace: Option<TraceContext>) -> Self {
         let (mut head, stream) = request.into_parts();
-        guard::promote_query_headers(&mut head);
+        let addressing = match head.extensions.get::<Gateway>() {
+            Some(_) => Addressing::PathStyle,
+            None => Addressing::of(&api, &head.headers),
+        };
+        if addressing.is_website() {
+            website::remove_api_headers(&mut head.headers);
+        } else {
+            guard::promote_query_headers(&mut head);
+        }
         join_repeated(&mut head.headers);
         let body = RequestBody::new(stream, api.settings.body_timeout);
         let id = format!("{:016X}", api.entropy.next_u64());
@@ -153,6 +163,7 @@ impl Call {
             api,
             invocation: Invocation::parse(&head),
             head,
+            addressing,
             body: SharedBody::new(body),
             id,
             trace,
@@ -200,31 +211,13 @@ impl Call {
 
     /// Returns the absolute URL of the request, without its query.
     pub(in crate::s3) fn url(&self) -> String {
-        let host = header_text(&self.head.headers, "host").unwrap_or_default();
-        let is_encrypted = self.head.extensions.get::<Encrypted>().is_some();
-        let scheme = if is_encrypted { "https" } else { "http" };
         let prefix = self.gateway().map_or("", |_| "/v1/s3");
-        format!("{scheme}://{host}{prefix}{}", self.head.uri.path())
+        format!("{}{prefix}{}", public_url::base(&self.head), self.head.uri.path())
     }
 
     /// Returns `None` unless the request arrived through `/v1/s3`.
     pub(in crate::s3) fn gateway(&self) -> Option<&Gateway> {
         self.head.extensions.get()
-    }
-
-    /// Returns the base domain, if the request uses virtual-hosted-style addressing.
-    pub(in crate::s3) fn domain(&self) -> Option<&str> {
-        let host = || header_text(&self.head.headers, "host").unwrap_or_default();
-        let mut domains = self.api.settings.s3_domains.iter().map(String::as_str);
-        domains
-            .find(|domain| bucket_in_host(host(), domain).is_some())
-            .filter(|_| self.gateway().is_none())
-    }
-
-    /// Returns the bucket name of a virtual-hosted-style request.
-    pub(in crate::s3) fn bucket_in_host(&self) -> Option<&str> {
-        let domain = self.domain()?;
-        bucket_in_host(header_text(&self.head.headers, "host")?, domain)
     }
 
     /// Returns the decoded bucket name and key of the request. Either can be empty.
@@ -255,17 +248,6 @@ impl Call {
             key,
             writer: self.authorized().caller.grant.tenant,
             kind: UploadKind::Object { keeps_versions },
-        }
-    }
-
-    /// Resolves a bucket name to a namespace, normally `tenant_bucket`. If that bucket does not
-    /// exist and bucket names are cluster-wide, returns another tenant's bucket with this name, if
-    /// any.
-    pub(in crate::s3) fn resolve_bucket(&self, tenant_bucket: Namespace, name: &str) -> Namespace {
-        if self.api.settings.s3_global_names && tenant_bucket.unqualified_name() == name {
-            self.api.scope.resolve_bucket(tenant_bucket)
-        } else {
-            tenant_bucket
         }
     }
 

@@ -31,7 +31,7 @@ use crate::s3::request::call::Call;
 use crate::s3::request::gateway;
 use crate::s3::security::audit::Trail;
 use crate::s3::security::guard;
-use crate::s3::service_builder;
+use crate::s3::{service_builder, website};
 
 /// Returns the response to a request, or `None` if the current engine must execute the request.
 pub(in crate::s3) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>> {
@@ -45,7 +45,8 @@ pub(in crate::s3) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response
     if bucket.is_empty() || is_global || routed == Some(Routed::Locally) {
         return Ok(None);
     }
-    let is_signable = call.gateway().is_none() && call.head.method != Method::OPTIONS;
+    let is_signable =
+        call.gateway().is_none() && !call.addressing.is_website() && call.head.method != Method::OPTIONS;
     if is_signable && let Some(rejection) = verify_signature(call).await? {
         return Ok(Some(rejection));
     }
@@ -69,7 +70,11 @@ pub(in crate::s3) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response
     let mut identity = CallerIdentity::ANONYMOUS;
     let caller = call.caller(&mut identity)?;
     if remote.transit == Transit::Redirect {
-        return Ok(Some(redirect(call, &remote, bucket)));
+        call.check_addressing(caller.grant.tenant)?;
+        return match call.website_bucket() {
+            Some(site) => website::redirect_to_member(call, &remote, &site).map(Some),
+            None => Ok(Some(redirect(call, &remote, bucket))),
+        };
     }
     check_copy_conditions(call, engines.engine)?;
     remote.access = Namespace::new(caller.grant.tenant, bucket).ok().map(|own| {
@@ -222,8 +227,8 @@ fn redirect(call: &Call, remote: &Remote, bucket: &str) -> Response<Body> {
         .map_or("/", |target| target.as_str());
     let (urls, target) = match (call.gateway(), call.bucket_in_host()) {
         (Some(_), _) => (&settings.node_urls, format!("/v1/s3{target}")),
-        (None, Some(_)) => (&settings.s3_urls, format!("/{bucket}{target}")),
-        (None, None) => (&settings.s3_urls, target.to_owned()),
+        (None, Some(_)) => (&settings.regional_s3_urls, format!("/{bucket}{target}")),
+        (None, None) => (&settings.regional_s3_urls, target.to_owned()),
     };
     let redirect = call.api.engines.redirect(remote, urls, &target);
     let endpoint = redirect.endpoints.first().and_then(|url| url.rsplit('/').next());

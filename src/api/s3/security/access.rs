@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_auth::audit::AuditCall as AuditedCall;
 use atoll_cluster::metadata::KeyUsage;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace};
@@ -26,7 +25,6 @@ use s3s::access::{S3Access, S3AccessContext};
 use crate::access::{self, Caller};
 use crate::audit::AuditReason;
 use crate::credentials::{CallerIdentity, Verified};
-use crate::peer_http::RelayedBy;
 use crate::problem::Code;
 use crate::s3::objects::{lock, tags};
 use crate::s3::protocol::document_body::check_document;
@@ -413,15 +411,19 @@ impl Call {
     }
 
     /// Identifies an unsigned request. If anonymous clients have no role, or the request is
-    /// cross-site or proxied, the caller gets only the access that buckets grant publicly.
+    /// cross-site, proxied or for a website, the caller gets only the access that buckets grant
+    /// publicly.
     fn anonymous(&self) -> Verified {
-        access::verify_anonymous(&self.api.security, &self.head.headers).unwrap_or_else(|_| {
-            let public_only = Grant {
-                namespaces: Some(BTreeSet::new()),
-                ..Grant::for_role(Role::Reader)
-            };
-            Verified::anonymous(&self.api.security, public_only)
-        })
+        let with_role = access::verify_anonymous(&self.api.security, &self.head.headers).ok();
+        with_role
+            .filter(|_| !self.addressing.is_website())
+            .unwrap_or_else(|| {
+                let public_only = Grant {
+                    namespaces: Some(BTreeSet::new()),
+                    ..Grant::for_role(Role::Reader)
+                };
+                Verified::anonymous(&self.api.security, public_only)
+            })
     }
 
     /// Authorizes and admits a request.
@@ -431,6 +433,11 @@ impl Call {
         identity: &mut CallerIdentity,
     ) -> Result<Authorized, S3Error> {
         let caller = self.caller(identity)?;
+        // Anonymous clients are checked last, because the error reveals that a bucket exists.
+        let is_anonymous = caller.principal == Principal::Anonymous;
+        if !is_anonymous {
+            self.check_addressing(caller.grant.tenant)?;
+        }
         let operation = requested.operation.as_str();
         let bucket = match &requested.bucket {
             Some(name) => {
@@ -477,35 +484,15 @@ impl Call {
             }
             None => access::policy_context(&self.head.headers, &self.head.extensions),
         };
+        if is_anonymous {
+            self.check_addressing(None)?;
+        }
         Ok(Authorized {
             caller,
             admission,
             bucket,
             context,
         })
-    }
-
-    /// Returns the audit log fields common to all S3 requests.
-    pub(in crate::s3) fn audited_call(&self, action: String) -> AuditedCall {
-        AuditedCall {
-            action,
-            session: self.temporary.get().map(|key| key.session.clone()),
-            request: self.id.clone(),
-            via: self.head.extensions.get::<RelayedBy>().map(|by| by.0.to_string()),
-            ..AuditedCall::default()
-        }
-    }
-
-    /// Returns the query parameters for the audit log, without the `x-amz-*` signature parameters.
-    fn parameters(&self) -> Vec<(String, String)> {
-        let query = self.head.uri.query().unwrap_or_default();
-        let pairs = query
-            .split('&')
-            .filter_map(|pair| pair.split_once('='))
-            .map(|(name, value)| (guard::form_decode(name).into_owned(), value.to_owned()));
-        pairs
-            .filter(|(name, _)| !name.to_ascii_lowercase().contains("x-amz-"))
-            .collect()
     }
 }
 

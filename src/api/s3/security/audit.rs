@@ -7,6 +7,7 @@ use axum::http::{StatusCode, header};
 use crate::audit::{AuditReason, AuditedAccess, AuditedRequest};
 use crate::credentials::CallerIdentity;
 use crate::endpoints::Verb;
+use crate::peer_http::RelayedBy;
 use crate::s3::objects::lock::BYPASS_HEADER;
 use crate::s3::protocol::headers::header_text;
 use crate::s3::request::call::Call;
@@ -33,6 +34,29 @@ fn resource<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 impl Call {
+    /// Returns the audit log fields common to all S3 requests.
+    pub(in crate::s3) fn audited_call(&self, action: String) -> AuditedCall {
+        AuditedCall {
+            action,
+            session: self.temporary.get().map(|key| key.session.clone()),
+            request: self.id.clone(),
+            via: self.head.extensions.get::<RelayedBy>().map(|by| by.0.to_string()),
+            ..AuditedCall::default()
+        }
+    }
+
+    /// Returns the query parameters for the audit log, without the `x-amz-*` signature parameters.
+    pub(super) fn parameters(&self) -> Vec<(String, String)> {
+        let query = self.head.uri.query().unwrap_or_default();
+        let pairs = query
+            .split('&')
+            .filter_map(|pair| pair.split_once('='))
+            .map(|(name, value)| (guard::form_decode(name).into_owned(), value.to_owned()));
+        pairs
+            .filter(|(name, _)| !name.to_ascii_lowercase().contains("x-amz-"))
+            .collect()
+    }
+
     /// Starts the audit log entry for an authenticated request. Returns `None` if the request is
     /// not logged.
     pub(in crate::s3) fn audited(

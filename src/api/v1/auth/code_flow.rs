@@ -12,7 +12,7 @@ use atoll_core::model::ids::ProviderName;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::format_wall_time;
 use axum::body::Body;
-use axum::http::{Response, header};
+use axum::http::Response;
 use axum::response::{IntoResponse as _, Redirect};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::credentials::{SESSION_PREFIX, issuable, session_expired};
 use crate::problem::{HttpResult, Problem};
 use crate::v1::auth::request::AuthRequest;
-use crate::{body, cookies, responses};
+use crate::{body, cookies, public_url, responses};
 
 pub(super) const CALLBACK_PATH: &str = "/v1/auth/callback";
 const CONSOLE_PATH: &str = "/console/";
@@ -61,10 +61,12 @@ impl Destination {
     }
 
     /// Redirects to the destination's start page with one query parameter.
-    fn report(&self, name: &str, value: &str) -> Response<Body> {
+    fn report(&self, request: &AuthRequest<'_>, name: &str, value: &str) -> Response<Body> {
         let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let start = match self {
-            Self::Console { .. } => format!("{CONSOLE_PATH}?"),
+            Self::Console { .. } => {
+                format!("{}{CONSOLE_PATH}?", public_url::prefix(&request.parts.extensions))
+            }
             Self::Loopback { port, challenge } => {
                 format!("http://127.0.0.1:{port}/?state={}&", encode(challenge))
             }
@@ -72,8 +74,8 @@ impl Destination {
         Redirect::to(&format!("{start}{name}={}", encode(value))).into_response()
     }
 
-    fn fail(&self, problem: &Problem) -> Response<Body> {
-        self.report("login_error", problem.detail())
+    fn fail(&self, request: &AuthRequest<'_>, problem: &Problem) -> Response<Body> {
+        self.report(request, "login_error", problem.detail())
     }
 }
 
@@ -104,26 +106,14 @@ impl Ticket for Approved {
 pub(super) async fn login(request: &AuthRequest<'_>) -> HttpResult {
     let destination = Destination::requested(request);
     let result = start(request, destination.clone()).await;
-    Ok(result.unwrap_or_else(|problem| destination.fail(&problem)))
+    Ok(result.unwrap_or_else(|problem| destination.fail(request, &problem)))
 }
 
 async fn start(request: &AuthRequest<'_>, destination: Destination) -> HttpResult {
     let provider = request.provider(&request.parameter("provider").unwrap_or_default())?;
     // A forged `Host` is harmless, because the provider accepts only registered redirect URIs.
-    let host = request
-        .parts
-        .headers
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok())
-        .unwrap_or_default();
-    let scheme = if cookies::is_https(request.parts) {
-        "https"
-    } else {
-        "http"
-    };
-    let (flow, url) = provider
-        .start_flow(format!("{scheme}://{host}{CALLBACK_PATH}"))
-        .await?;
+    let base = public_url::base(request.parts);
+    let (flow, url) = provider.start_flow(format!("{base}{CALLBACK_PATH}")).await?;
     let login = Login {
         provider: provider.config.name,
         flow,
@@ -141,12 +131,12 @@ pub(super) async fn callback(request: &AuthRequest<'_>) -> HttpResult {
     let Some(login) = login.filter(|login| request.parameter("state").as_ref() == Some(&login.flow.state))
     else {
         let console = Destination::Console { path: String::new() };
-        return Ok(console.fail(&unknown_login()));
+        return Ok(console.fail(request, &unknown_login()));
     };
     let destination = login.destination.clone();
     let mut response = finish(request, login)
         .await
-        .unwrap_or_else(|problem| destination.fail(&problem));
+        .unwrap_or_else(|problem| destination.fail(request, &problem));
     cookies::LOGIN.write(request.parts, response.headers_mut(), None);
     Ok(response)
 }
@@ -167,10 +157,11 @@ async fn finish(request: &AuthRequest<'_>, login: Login) -> HttpResult {
     };
     let destination = &approved.login.destination;
     let Destination::Console { path } = destination else {
-        return Ok(destination.report("code", &approved.seal(request.auth_key()?)));
+        return Ok(destination.report(request, "code", &approved.seal(request.auth_key()?)));
     };
     let signed_in = redeem(request, &approved).await?;
-    let mut response = Redirect::to(path).into_response();
+    let prefix = public_url::prefix(&request.parts.extensions);
+    let mut response = Redirect::to(&format!("{prefix}{path}")).into_response();
     request.set_cookies(response.headers_mut(), Some(&signed_in));
     Ok(response)
 }

@@ -42,12 +42,16 @@ impl NamespaceCatalog {
     /// Resolves a bucket name that is unique across tenants. The caller's own bucket takes
     /// precedence. Only the global engine's catalog has the names of all buckets.
     pub fn resolve_bucket(&self, own: Namespace) -> Namespace {
-        if self.read(&own, |config| config.bucket.is_some())
-            || self.bindings.read(&own, |state| state.current.bucket.is_some())
-        {
+        if self.has_bucket(&own) {
             return own;
         }
         self.bucket_named(own.unqualified_name()).unwrap_or(own)
+    }
+
+    /// Returns whether this engine stores the bucket, or has its binding to a placement.
+    pub(crate) fn has_bucket(&self, bucket: &Namespace) -> bool {
+        self.read(bucket, |config| config.bucket.is_some())
+            || self.bindings.read(bucket, |state| state.current.bucket.is_some())
     }
 
     /// Updates the name index for a bucket. `None` means that the bucket was deleted.

@@ -13,7 +13,8 @@ pub(crate) struct ConnectionArgs {
     ///
     /// Data commands use the first endpoint. `status` and `digest` query all endpoints and reach
     /// any remaining regions through them. `load` spreads its connections across all endpoints.
-    /// Defaults to `http://127.0.0.1:8101`.
+    /// Defaults to the node that `atoll serve DIR` runs on this machine, which ATOLL_DIR can select,
+    /// or else to `http://127.0.0.1:8101`.
     #[arg(
         long = "endpoint",
         env = "ATOLL_ENDPOINT",
@@ -36,7 +37,7 @@ impl ConnectionArgs {
     /// Returns the configured endpoints, or the default endpoint if there are none.
     pub(crate) fn nodes(&self) -> Vec<BaseUrl> {
         if self.endpoints.is_empty() {
-            return vec![BaseUrl::default_node()];
+            return vec![BaseUrl::local_node()];
         }
         self.endpoints.clone()
     }

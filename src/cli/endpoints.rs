@@ -10,6 +10,8 @@ use atoll_net::https::{ClientTls, TrustError};
 use clap::Args;
 use hyper::Uri;
 
+use crate::node::local::LocalNode;
+
 /// The default endpoint: the first region started by `scripts/dev`.
 const DEFAULT_NODE: &str = "http://127.0.0.1:8101";
 
@@ -37,7 +39,12 @@ pub(crate) struct BaseUrl {
 pub(crate) struct EndpointError(String);
 
 impl BaseUrl {
-    /// Returns the endpoint used if none is specified.
+    /// Returns the endpoint used if none is specified: the node on this machine.
+    pub(crate) fn local_node() -> Self {
+        LocalNode::find().map_or_else(Self::default_node, |node| node.url)
+    }
+
+    /// Returns the endpoint of a node with the default address.
     pub(crate) fn default_node() -> Self {
         DEFAULT_NODE.parse().expect("the default endpoint is valid")
     }
@@ -163,7 +170,7 @@ impl SurveyArgs {
     /// cluster, and mixing clusters would make `digest` report a false difference.
     pub(crate) fn endpoints(&self, given: &[BaseUrl]) -> Result<Vec<NodeEndpoint>, ConfigError> {
         let default = Path::new(DEFAULT_CONFIG);
-        let is_default = given.is_empty() && default.is_file();
+        let is_default = given.is_empty() && default.is_file() && LocalNode::find().is_none();
         let mut endpoints = Vec::new();
         if let Some(path) = self.config.as_deref().or(is_default.then_some(default)) {
             let config = ClusterConfig::load(path)?;
@@ -181,7 +188,7 @@ impl SurveyArgs {
         if endpoints.is_empty() {
             endpoints.push(NodeEndpoint {
                 region: None,
-                url: BaseUrl::default_node(),
+                url: BaseUrl::local_node(),
             });
         }
         Ok(endpoints)

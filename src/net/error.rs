@@ -20,7 +20,7 @@ pub enum BindError {
     )]
     AddressInUse { address: SocketAddr },
     /// Binding failed, for example because the address is not local or the port is privileged.
-    #[error("cannot listen on UDP {address}: check this node's address in regions.toml")]
+    #[error("cannot listen on UDP {address}: {}, or change this node's address in regions.toml", listen_advice(.source))]
     Listen { address: SocketAddr, source: io::Error },
     /// The keep-alive interval and the idle timeout are incompatible.
     #[error(
@@ -40,4 +40,17 @@ pub enum BindError {
     /// Called outside of a tokio runtime.
     #[error("an endpoint needs a running tokio runtime")]
     NoRuntime,
+}
+
+/// Returns the remedy for an error from binding a socket.
+pub fn listen_advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => "stop the process that uses the port (`ss -ltunp` shows it)",
+        io::ErrorKind::PermissionDenied => "grant CAP_NET_BIND_SERVICE to use a port below 1024",
+        io::ErrorKind::AddrNotAvailable => {
+            "this machine does not have that address: behind NAT or in a container, listen on 0.0.0.0 \
+             (`http_listen`, `s3_listen`, `quic_listen`) and only advertise the public address"
+        }
+        _ => "check the host name and the network configuration",
+    }
 }

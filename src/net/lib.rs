@@ -56,7 +56,7 @@ mod trust;
 
 pub use cap::{Cap, Caps};
 pub use config::QuicConfig;
-pub use error::BindError;
+pub use error::{BindError, listen_advice};
 pub use quic::QuicNetwork;
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use atoll_auth::AuthKey;
-use atoll_core::config::{ClusterConfig, ConfigError};
+use atoll_core::config::{ClusterConfig, ConfigError, Setting, Settings};
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_net::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
@@ -19,9 +19,10 @@ use tokio::sync::Notify;
 const VERSION_DIGITS: usize = 12;
 
 /// Callback that rereads the configuration.
-pub type LoadConfig = Box<dyn Fn() -> Result<ClusterConfig, ConfigError> + Send + Sync>;
+pub type LoadConfig = Box<dyn Fn() -> Result<Settings, ConfigError> + Send + Sync>;
 
 struct State {
+entries: Vec<Setting>,
     config: ClusterConfig,
     version: String,
     /// Certificates in effect when the node started or last reloaded its configuration.
@@ -36,6 +37,7 @@ struct State {
 
 /// A validated configuration that has not been applied yet.
 struct PendingConfig {
+entries: Vec<Setting>,
     version: String,
     config: ClusterConfig,
     certificates: NodeCertificates,
@@ -65,7 +67,7 @@ impl ConfigFile {
     /// Tracks the configuration that a node starts with. `dir` contains the certificates and
     /// `auth.key`.
     pub fn new(
-        config: ClusterConfig,
+settings: Settings,
         region: RegionId,
         node: NodeId,
         dir: &Path,
@@ -73,7 +75,9 @@ impl ConfigFile {
     ) -> Arc<Self> {
         let certificates = CertificateDir::new(dir).node(node);
         let auth_key = dir.join(atoll_auth::FILE_NAME);
+let Settings { config, entries, .. } = settings;
         let state = State {
+entries,
             version: version_of(&config),
             config,
             // Errors can be ignored here, because they make node startup fail anyway.
@@ -126,6 +130,7 @@ impl ConfigFile {
         match result {
             Ok(()) => {
                 state.config = next.config;
+state.entries = next.entries;
                 state.version = next.version;
                 state.certificates = Some(next.certificates);
                 state.auth_key = next.auth_key;
@@ -162,7 +167,7 @@ impl ConfigFile {
     }
 
     fn try_reload(&self, members: &[String], mode: ReloadMode) -> Result<(), String> {
-        let config = (self.load)().map_err(|error| error_chain(&error))?;
+        let Settings { config, entries, .. } = (self.load)().map_err(|error| error_chain(&error))?;
         self.check_new_secret_files(&config)?;
         let local = NodeName {
             cluster: config.cluster,
@@ -200,6 +205,7 @@ impl ConfigFile {
             || state.auth_key != auth_key
         {
             state.pending = Some(PendingConfig {
+entries,
                 version,
                 config,
                 certificates,
@@ -207,7 +213,9 @@ impl ConfigFile {
                 auth_key,
             });
             self.reload_requested.notify_one();
-        }
+        } else {
+state.entries = entries;
+}
         state.error = None;
         Ok(())
     }
@@ -221,6 +229,7 @@ impl ConfigProvider for ConfigFile {
             since: state.since,
             next: state.pending.as_ref().map(|next| next.version.clone()),
             error: state.error.clone(),
+settings: state.entries.clone(),
         }
     }
 

@@ -90,7 +90,7 @@ pub use otlp::{OtlpError, OtlpSink};
 pub use placements::{EngineStorage, PlacementStorage};
 pub use ports::NodePorts;
 pub use reloadable_server::ReloadableServer;
-pub use start::Node;
+pub use start::{BeforeServing, Node};
 pub use start_error::StartError;
 pub use telemetry::{LogEncoding, LogGuard, init_telemetry};
 

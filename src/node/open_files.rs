@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use atoll_api::ConnectionLimits;
-use atoll_core::config::{ClusterConfig, HttpOptions};
+use atoll_core::config::{ClusterConfig, HttpOptions, PlainHttp};
 use atoll_core::model::limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -36,6 +36,7 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
     }
     ConnectionLimits {
         trusted_proxies: cluster.proxy.trusted.as_slice().into(),
+plain_http: cluster.plain_http(),
         ..limits
     }
 }
@@ -61,6 +62,7 @@ fn capped_limits(http: &HttpOptions, connections: usize) -> ConnectionLimits {
             .clamp(limits::OVERFLOW_CONNECTIONS_MIN, limits::OVERFLOW_CONNECTIONS_MAX),
         idle: http.idle_timeout,
         trusted_proxies: Arc::default(),
+plain_http: PlainHttp::Never,
     }
 }
 

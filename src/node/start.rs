@@ -1,6 +1,7 @@
 //! Starting and stopping a node.
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +46,9 @@ use crate::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_thr
 /// Interval between checks for in-flight requests during a stop. Polling keeps notifications out of
 /// the request path.
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The hook of [`Node::start_with`].
+pub type BeforeServing = Box<dyn FnOnce(Arc<ReloadableServer>) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
 
 /// Resources that survive a configuration reload.
 struct NodeResources {
@@ -105,6 +109,17 @@ impl Node {
         cluster: &ClusterConfig,
         options: NodeOptions,
         configuration: Arc<dyn ConfigProvider>,
+    ) -> Result<Self, StartError> {
+        Self::start_with(cluster, options, configuration, None).await
+    }
+
+    /// Like [`Self::start`], but first runs `before_serving`, which can send requests to the node
+    /// while the connections of clients are still queued.
+    pub async fn start_with(
+        cluster: &ClusterConfig,
+        options: NodeOptions,
+        configuration: Arc<dyn ConfigProvider>,
+        before_serving: Option<BeforeServing>,
     ) -> Result<Self, StartError> {
         let (region, node) = cluster.node(&options.node)?;
         if region.id != options.region {
@@ -181,6 +196,9 @@ impl Node {
         };
         let components = resources.assemble(cluster, network, access).await?;
         let server = ReloadableServer::new(components.core.http_service());
+if let Some(hook) = before_serving {
+hook(Arc::clone(&server)).await;
+}
         let https = resources.https.as_ref();
         let servers = Servers::start(listeners, &limits, https, &server, &resources.supervisor);
         Ok(Self {

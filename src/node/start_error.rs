@@ -77,7 +77,7 @@ pub enum StartError {
         "TCP {address} is in use by another process: stop it (`ss -ltnp` shows it), or give node {node} another address in regions.toml"
     )]
     HttpInUse { address: SocketAddr, node: NodeId },
-    #[error("cannot listen on TCP {address}: check this node's address in regions.toml")]
+    #[error("cannot listen on TCP {address}: {}, or change this node's address in regions.toml", atoll_net::listen_advice(.source))]
     HttpListen {
         address: SocketAddr,
         #[source]

@@ -6,6 +6,10 @@ use super::sampler::Sampler;
 pub(super) const TEXT_FORMATS: &[&str] = &[
     // Defined by the OpenID Connect specification.
     "atoll_auth::oidc::discovery::Metadata",
+    // The TOML file `node.toml`.
+    "atoll_cli::node::directory::LocalEndpoint",
+    "atoll_cli::node::directory::NodeState",
+    "atoll_core::config::settings::Setting",
     // Bodies of the HTTP API.
     "atoll_core::model::durability::findings::DurabilityState",
     // Flattened or untagged JSON, pinned by `samples.rs` or by the tests of its module.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use atoll_core::config::PlainHttp;
 use atoll_core::model::limits;
 use atoll_core::model::security::{IpNetwork, network_of};
 use parking_lot::Mutex;
@@ -40,6 +41,8 @@ pub struct ConnectionLimits {
     /// Proxies that are trusted to report the client's address. `per_address` applies to the
     /// reported address instead of the proxy's address.
     pub trusted_proxies: Arc<[IpNetwork]>,
+/// Applies only to a port that serves HTTPS.
+pub plain_http: PlainHttp,
 }
 
 #[cfg(any(test, feature = "testing"))]
@@ -52,6 +55,7 @@ impl ConnectionLimits {
             overflow: limits::OVERFLOW_CONNECTIONS_MIN,
             idle: Duration::from_secs(75),
             trusted_proxies: Arc::default(),
+plain_http: PlainHttp::Never,
         }
     }
 }
@@ -380,6 +384,15 @@ pub(crate) struct HttpConnection {
 }
 
 impl HttpConnection {
+/// Returns whether `client` may send plain HTTP to a port that serves HTTPS.
+pub(super) fn allows_plain_http(&self, client: IpAddr) -> bool {
+match self.port.0.lock().limits.plain_http {
+PlainHttp::Never => false,
+PlainHttp::Loopback => client.is_loopback(),
+PlainHttp::Always => true,
+}
+}
+
     /// Stores the abort handle of the connection's task, which is used to close the connection on
     /// eviction.
     pub(super) fn set_task(&self, task: AbortHandle) {

@@ -189,7 +189,7 @@ async fn connection<A, F>(
     let mut peer = Peer {
         client: OriginatingClient {
             address: address.ip().to_canonical(),
-            is_encrypted: tls.is_some(),
+            is_encrypted: false,
         },
         forwards_requests: false,
     };
@@ -197,6 +197,12 @@ async fn connection<A, F>(
         match Box::pin(identify_proxy(&mut stream, peer.client, &conn)).await {
             Ok(identified) => peer = identified,
             Err(error) => return tracing::debug!(%address, %error, "reading a PROXY protocol header failed"),
+        }
+    }
+    if tls.is_some() && conn.allows_plain_http(peer.client.address) {
+        // A plain connection may be idle before its first request, unlike a TLS handshake.
+        if timeout(conn.idle_max(), stream.peek(&mut [0])).await.is_err() {
+            return;
         }
     }
     let accepted = match tls {
@@ -208,7 +214,11 @@ async fn connection<A, F>(
         }),
     };
     match accepted {
-        Ok(accepted) => serve_requests(accepted, peer, &conn, handler).await,
+        Ok(mut accepted) => {
+peer.client.is_encrypted |= matches!(accepted.stream, Either::Right(_));
+accepted.is_misdirected = accepted.is_misdirected && !conn.allows_plain_http(peer.client.address);
+serve_requests(accepted, peer, &conn, handler).await;
+}
         Err(error) => tracing::debug!(%address, %error, "TLS handshake failed"),
     }
 }
@@ -420,7 +430,8 @@ async fn drive_with_timeout(
 }
 
 fn misdirected() -> Problem {
-    Problem::invalid("this port accepts only HTTPS: use an https:// URL; nothing was changed")
+    Problem::invalid("this port accepts only HTTPS: use an https:// URL, or see the node's --plain-http option; \
+         nothing was changed")
 }
 
 fn fragment_in_target() -> Problem {

@@ -20,6 +20,7 @@ use crate::client::options::{BearerKey, RequestOptions};
 use crate::client::{ClientError, sso};
 use crate::endpoints::BaseUrl;
 use crate::error::note;
+use crate::node::local::LocalNode;
 use crate::text;
 
 /// Number of hash digits in the file name of a saved CA.
@@ -116,13 +117,15 @@ pub(crate) fn warn_if_plaintext(url: &BaseUrl) {
     }
 }
 
-/// Returns the CA file for `url`: `--ca` or `ATOLL_CA`, or else the CA saved with the login.
+/// Returns the CA file for `url`: `--ca` or `ATOLL_CA`, or else the CA saved with the login,
+/// or else the CA of the node on this machine.
 pub(crate) fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf> {
     let saved = || {
         let login = saved_login(&url.advertised()).ok()??;
         Some(login_file()?.with_file_name(login.ca?))
     };
-    options.ca_file().map(Path::to_owned).or_else(saved)
+let local = || Some(LocalNode::serving(url)?.dir.certs().join("ca.pem"));
+    options.ca_file().map(Path::to_owned).or_else(saved).or_else(local)
 }
 
 /// Returns the TLS settings for `url`, or `None` for plain HTTP.
@@ -179,7 +182,12 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
     if let Some(key) = saved.pop().flatten() {
         return Ok(Some(key));
     }
-    auth_key_file(options).map(|path| log_in(&path)).transpose()
+    let local = || {
+        // Only nodes on this machine may receive a login that the user did not request.
+        let nodes: Option<Vec<LocalNode>> = urls.iter().map(LocalNode::serving).collect();
+        Some(nodes?.first()?.dir.auth_key()).filter(|path| path.exists())
+    };
+    auth_key_file(options).or_else(local).map(|path| log_in(&path)).transpose()
 }
 
 /// Renews the single sign-on login of `url`, and of the endpoints that share the login. A failure

@@ -48,9 +48,9 @@ const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
 Ctrl-C shuts down gracefully. A second Ctrl-C exits immediately.")]
 pub(crate) struct DevArgs {
-    /// Cluster configuration file
-    #[arg(long, value_name = "FILE", default_value = "regions.toml")]
-    config: PathBuf,
+    /// Cluster configuration file [default: ./regions.toml, or else three built-in regions]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// Directory for the data and certificates of all regions
     #[arg(long, value_name = "DIR", default_value = ".atoll")]
     data: PathBuf,
@@ -162,7 +162,11 @@ impl DevArgs {
 
     /// Loads the configuration and adds the nodes requested by `--nodes`.
     fn load(&self) -> Result<ClusterConfig, ConfigError> {
-        let mut config = ClusterConfig::load(&self.config)?;
+        let default = Some(Path::new("regions.toml")).filter(|path| path.symlink_metadata().is_ok());
+let mut config = match self.config.as_deref().or(default) {
+Some(path) => ClusterConfig::load(path)?,
+None => ClusterConfig::parse("the built-in regions.toml", include_str!("../../../regions.toml"))?,
+};
         if let Some(nodes) = self.nodes {
             config = config.with_nodes(nodes)?;
         }

@@ -1,6 +1,14 @@
 //! Commands that run nodes or inspect their data directories.
 
+mod addresses;
+mod banner;
+pub(crate) mod config_location;
+pub(crate) mod directory;
+pub(crate) mod local;
+pub(crate) mod overrides;
+mod provision;
 mod serve;
+mod setup;
 pub(crate) mod signals;
 pub(crate) mod telemetry;
 mod verify;
@@ -18,7 +26,7 @@ use atoll_node::LogGuard;
 use atoll_runtime::env::error_chain;
 use atoll_storage::permissions;
 
-use crate::error::note;
+use crate::error::{CliError, note};
 use signals::ProcessSignals;
 
 /// Idle time after which a thread of the blocking pool exits.
@@ -59,7 +67,10 @@ pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
     permissions::create_private_files();
     let _logs = start_logs();
     let result = runtime.block_on(server(signals));
-    let code = result.map_or_else(|error| fail(&*error), |()| ExitCode::SUCCESS);
+    let code = match result {
+Ok(()) => ExitCode::SUCCESS,
+Err(error) => error.downcast_ref::<CliError>().map_or_else(|| fail(&*error), CliError::report),
+};
     // Tasks may still log while the runtime shuts down.
     drop(runtime);
     code

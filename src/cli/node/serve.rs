@@ -2,46 +2,66 @@
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::Duration;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use atoll_core::config::{ClusterConfig, ConfigError, HostPort, HostPortError};
+use atoll_core::config::{ClusterConfig, ConfigError, HostPort, HostPortError, PlainHttp, Setting, Settings};
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
-use atoll_node::{ConfigFile, Node, NodeOptions, StartError};
+use atoll_node::{BeforeServing, ConfigFile, Node, NodeOptions, StartError};
 use atoll_runtime::env::error_chain;
 use atoll_services::admin::ReloadMode;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
+use crate::error::CliError;
+use crate::node::banner::banner;
+use crate::node::directory::NodeDirectory;
+use crate::node::local;
+use crate::node::overrides::OverrideArgs;
+use crate::node::provision::{LocalApi, ProvisionArgs, Provisioning};
+use crate::node::setup::SetupArgs;
+use crate::output::print_line;
 use crate::node::signals::{ProcessSignals, ServerSignal};
 use crate::node::telemetry::TelemetryArgs;
 
+/// Time for which clients wait while the initial key and buckets are created. The creation then
+/// continues in the background, so that a node that cannot write is still open to its operator.
+const PROVISION_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Arguments of `atoll serve`.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:
-  atoll certs init --cluster my-cluster --dir certs
-  atoll certs issue --region us-east --node us-east-1 --dir certs
-  atoll serve --config regions.toml --region us-east --node us-east-1 --data /var/lib/atoll --certs certs
+#[command(after_help = "Examples:
+  atoll serve /srv/atoll                               create a cluster, or start its node again
+  atoll serve /srv/atoll --s3 9000 --buckets photos    choose a port and create a bucket
+  atoll serve --config regions.toml --region us-east --node us-east-1 --data /var/lib/atoll
+
+The first start in DIR creates the configuration, the certificates and an access key. Names, addresses and --plain-http are saved, so later starts need only DIR.
 
 Ctrl-C or SIGTERM shuts down gracefully, and a second signal exits immediately. Acknowledged writes are safe in both cases.
 SIGHUP reloads regions.toml, the certificates and auth.key, like `atoll config reload`.
 After SIGTERM, probes return 503 for [http] drain_ms before requests are rejected, so that load balancers can route traffic elsewhere.")]
 pub(crate) struct ServeArgs {
-    /// Cluster configuration file
-    #[arg(long, value_name = "FILE", default_value = "regions.toml")]
-    config: PathBuf,
-    /// The region of this node
-    #[arg(long, value_name = "REGION")]
-    region: RegionId,
-    /// Name of this node in regions.toml
-    #[arg(long, value_name = "NODE")]
-    node: NodeId,
-    /// Data directory of this node; created if missing
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
+    /// Directory for the configuration, secrets and data of this node; created if missing [default:
+    /// the variable ATOLL_DIR]
+    #[arg(value_name = "DIR", conflicts_with_all = ["config", "data"])]
+    dir: Option<PathBuf>,
+    #[command(flatten)]
+    setup: SetupArgs,
+    #[command(flatten)]
+    provision: ProvisionArgs,
+    #[command(flatten)]
+    overrides: OverrideArgs,
+    /// Cluster configuration file, instead of DIR [default with --data: regions.toml]
+    #[arg(long, value_name = "FILE", requires = "data")]
+    config: Option<PathBuf>,
+    /// Data directory of a node that is described by --config; created if missing
+    #[arg(long, value_name = "DIR", requires = "region", requires = "node")]
+    data: Option<PathBuf>,
     /// Directory with ca.pem, NODE.pem, NODE.key and the files named in the `https` table; changes
-    /// take effect within seconds [default: `certs` next to the configuration file]
+    /// take effect within seconds [default with --data: `certs` next to the configuration file]
     #[arg(long, value_name = "DIR", env = "ATOLL_CERTS", value_parser = OsStringValueParser::new())]
     certs: Option<OsString>,
     /// Override a region's address from regions.toml, for example to use `atoll wan`; can be
@@ -92,6 +112,19 @@ fn parse_peer(text: &str) -> Result<(RegionId, HostPort), String> {
     Ok((region, address))
 }
 
+/// The identity and the files of the node to run.
+struct NodeFiles {
+    region: RegionId,
+    node: NodeId,
+    config: PathBuf,
+    certs: PathBuf,
+    data: PathBuf,
+    overrides: Vec<Setting>,
+    /// `None` if the node runs with `--config` and `--data`.
+    dir: Option<NodeDirectory>,
+    _lock: Option<File>,
+}
+
 impl ServeArgs {
     /// Runs the node until a signal arrives.
     pub(crate) fn run(self) -> ExitCode {
@@ -99,27 +132,72 @@ impl ServeArgs {
         super::run(|| telemetry.start_logs(), |signals| self.serve(signals))
     }
 
+    /// Determines the node's files, and prepares its directory if it has one.
+    async fn locate(&self, provisioning: &mut Provisioning) -> Result<NodeFiles, Box<dyn Error>> {
+        let overrides = self.overrides.collect()?;
+        // Treat empty environment variables as unset.
+        let certs = self.certs.clone().filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let default_dir = std::env::var_os("ATOLL_DIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let usage = |message: &str| CliError::Usage(message.to_owned());
+        if let (Some(data), Some(region), Some(node)) = (&self.data, self.setup.region, self.setup.node) {
+            if !self.setup.addresses.is_empty() {
+                return Err(usage(
+                    "--advertise, --http, --s3 and --quic apply only to `atoll serve DIR`: change the \
+                     addresses in the configuration file",
+                ).into());
+            }
+            if data.join("node.toml").exists() {
+                return Err(usage("--data names the directory of a whole node: run `atoll serve DIR`").into());
+            }
+            let config = self.config.clone().unwrap_or_else(|| PathBuf::from("regions.toml"));
+            let certs = certs.unwrap_or_else(|| config.with_file_name("certs"));
+            return Ok(NodeFiles { region, node, config, certs, data: data.clone(), overrides, dir: None, _lock: None });
+        }
+        let path = self.dir.clone().or(default_dir).ok_or_else(|| usage(
+            "no directory was given: run `atoll serve DIR`, which creates a cluster if DIR is empty, or pass \
+             --config, --region, --node and --data for a cluster that regions.toml describes",
+        ))?;
+        let dir = NodeDirectory::new(&path);
+        if certs.is_some_and(|certs| certs != dir.certs()) {
+            return Err(usage("`atoll serve DIR` uses the certificates in DIR/certs: omit --certs and ATOLL_CERTS").into());
+        }
+        let lock = dir.lock().await?;
+        let state = Box::pin(self.setup.prepare(&dir, overrides)).await?;
+        provisioning.add_first_key(&dir, &state)?;
+        if let Err(error) = local::register(&dir) {
+            tracing::info!(%error, "cannot write to the home directory: set ATOLL_DIR for commands to find this node");
+        }
+        Ok(NodeFiles {
+            region: state.region,
+            node: state.node,
+            config: dir.config(),
+            certs: dir.certs(),
+            data: dir.data(),
+            overrides: state.overrides,
+            dir: Some(dir),
+            _lock: Some(lock),
+        })
+    }
+
     async fn serve(self, mut signals: ProcessSignals) -> Result<(), Box<dyn Error>> {
-        let path = self.config.clone();
-        let region = self.region;
+        let mut provisioning = self.provision.resolve()?;
+        let files = tokio::select! {
+            located = self.locate(&mut provisioning) => located?,
+            () = signals.wait_for_shutdown() => return Ok(()),
+        };
+        let files = Arc::new(files);
+        let loaded_files = Arc::clone(&files);
         let peers = self.peer;
-        let checked_node = self.require_encryption.then_some(self.node);
-        let load = move || load(&path, &region, &peers, checked_node);
-        let mut config = load()?;
+        let checked_node = self.require_encryption.then_some(files.node);
+        let load = move || load(&loaded_files, &peers, checked_node);
+        let settings = load()?;
+        let mut config = settings.config.clone();
         let traces = self.telemetry.start_traces()?;
-        let default_certs_dir = self
-            .config
-            .parent()
-            .map_or_else(|| PathBuf::from("certs"), |dir| dir.join("certs"));
         let options = NodeOptions {
-            region: self.region,
-            node: self.node,
-            data: self.data,
-            // Treat an empty environment variable as unset.
-            certificates: self
-                .certs
-                .filter(|dir| !dir.is_empty())
-                .map_or(default_certs_dir, PathBuf::from),
+            region: files.region,
+            node: files.node,
+            data: files.data.clone(),
+            certificates: files.certs.clone(),
             clock_offset_ms: self.clock_offset_ms,
             new_incarnation: self.new_incarnation,
             start_empty: self.start_empty,
@@ -127,20 +205,19 @@ impl ServeArgs {
             nodes_in_process: 1,
             dev_cluster: None,
         };
-        let file = ConfigFile::new(
-            config.clone(),
-            self.region,
-            self.node,
-            &options.certificates,
-            Box::new(load),
-        );
-        let starting = Node::start(&config, options, Arc::<ConfigFile>::clone(&file));
+        let file = ConfigFile::new(settings, files.region, files.node, &files.certs, Box::new(load));
+        let key = provisioning.key.clone();
+        let starting = Box::pin(start(&config, options, &file, provisioning, files.dir.clone()));
         let mut node = tokio::select! {
             started = starting => started?,
             () = signals.wait_for_shutdown() => return Ok(()),
         };
         tracing::info!(node = %node.id(), region = %node.region(), url = %node.url(), "serving");
-        warn_if_unencrypted(&config, self.node);
+        warn_if_unencrypted(&config, files.node);
+        if let Some(dir) = &files.dir {
+            // Keep the node running even if stdout is closed.
+            let _ = print_line(&banner(dir, &config, files.node, key.as_ref())?);
+        }
         let signal = loop {
             let next = tokio::select! {
                 signal = signals.next() => match signal {
@@ -169,21 +246,46 @@ impl ServeArgs {
     }
 }
 
+/// Starts the node, and creates the initial key and buckets before it accepts connections.
+async fn start(
+    config: &ClusterConfig,
+    options: NodeOptions,
+    file: &Arc<ConfigFile>,
+    provisioning: Provisioning,
+    dir: Option<NodeDirectory>,
+) -> Result<Node, Box<dyn Error>> {
+    let auth_key = options.certificates.join(atoll_auth::FILE_NAME);
+    let (sender, mut outcome) = tokio::sync::oneshot::channel::<Result<(), CliError>>();
+    let hook: BeforeServing = Box::new(move |server| {
+        let task = tokio::spawn(async move {
+            let result = provisioning.apply(LocalApi { server, auth_key }, dir).await;
+            if let Err(Err(error)) = sender.send(result) {
+                tracing::error!(error = %error_chain(&error), "the initial access key or buckets were not created");
+            }
+        });
+        Box::pin(async move {
+            let _ = tokio::time::timeout(PROVISION_TIMEOUT, task).await;
+        })
+    });
+    let node = Node::start_with(config, options, Arc::<ConfigFile>::clone(file), Some(hook)).await?;
+    outcome.close();
+    if let Ok(Err(error)) = outcome.try_recv() {
+        Box::pin(node.stop()).await;
+        return Err(error.into());
+    }
+    Ok(node)
+}
+
 /// Loads the configuration. If `checked_node` is set, that node must pass [`check_encryption`].
-fn load(
-    path: &Path,
-    local_region: &RegionId,
-    peers: &[(RegionId, HostPort)],
-    checked_node: Option<NodeId>,
-) -> Result<ClusterConfig, ConfigError> {
-    let mut config = ClusterConfig::load(path)?;
+fn load(files: &NodeFiles, peers: &[(RegionId, HostPort)], checked_node: Option<NodeId>) -> Result<Settings, ConfigError> {
+    let mut settings = Settings::load(&files.config, Some(files.node), &files.overrides)?;
     for (region, address) in peers {
-        config.override_peer_address(local_region, region, address)?;
+        settings.config.override_peer_address(&files.region, region, address)?;
     }
     if let Some(node) = checked_node {
-        check_encryption(&config, node)?;
+        check_encryption(&settings.config, node)?;
     }
-    Ok(config)
+    Ok(settings)
 }
 
 /// Checks that node `id` serves plain HTTP only on loopback addresses, and that the cluster writes
@@ -191,7 +293,7 @@ fn load(
 fn check_encryption(config: &ClusterConfig, id: NodeId) -> Result<(), ConfigError> {
     let (_, node) = config.node(&id)?;
     for address in std::iter::once(&node.http_listen).chain(&node.s3_listen) {
-        if config.https.is_none() && !address.is_loopback() {
+        if config.plain_http() == PlainHttp::Always && !address.is_loopback() {
             return Err(ConfigError::UnencryptedListener(address.clone()));
         }
     }

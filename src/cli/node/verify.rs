@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_client::admin::missing_objects::CheckDepth;
-use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::records::RowId;
@@ -22,6 +21,8 @@ use crate::client_command;
 use crate::commands::protection::missing_objects;
 use crate::connection::ConnectionArgs;
 use crate::error::CliError;
+use crate::node::config_location::ConfigLocation;
+use crate::node::directory::NodeDirectory;
 use crate::node::fail;
 use crate::output::print_line;
 use crate::progress::{REDRAW_INTERVAL, spinner};
@@ -41,7 +42,7 @@ Examples:
   atoll verify --data .atoll/us-east-1"
 )]
 pub(crate) struct VerifyArgs {
-    /// Data directory of a stopped node
+    /// Data directory of a stopped node, or the DIR of `atoll serve DIR`
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Treat missing and unused chunks as errors
@@ -68,7 +69,7 @@ impl VerifyArgs {
         if !is_encrypted(data) {
             return Ok(None);
         }
-        let Some(config) = ClusterConfig::load(&self.config)?.encryption else {
+        let Some(config) = ConfigLocation::find(Some(&self.config))?.load()?.config.encryption else {
             // Opening the store reports the missing key.
             return Ok(None);
         };
@@ -83,7 +84,11 @@ impl VerifyArgs {
     }
 
     /// Verifies the data directory or the cluster, prints the report and returns the exit code.
-    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
+    pub(crate) fn run(mut self, connection: ConnectionArgs) -> ExitCode {
+if let Some(dir) = self.data.as_deref().map(NodeDirectory::new) && matches!(dir.state(), Ok(Some(_))) {
+self.config = dir.config();
+self.data = Some(dir.data());
+}
         let Some(data) = &self.data else {
             return client_command::run(connection, async |context| {
                 Box::pin(missing_objects::run(CheckDepth::Locate, context)).await

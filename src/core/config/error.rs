@@ -27,6 +27,9 @@ pub enum ConfigError {
         field: String,
         reason: FieldError,
     },
+    /// A setting from a flag or an environment variable is invalid.
+    #[error("{origin}: {field}: {reason}")]
+    Override { origin: String, field: String, reason: String },
     #[error("there is no region {region} in the configuration: use one of {known}, or add it")]
     UnknownRegion { region: RegionId, known: String },
     #[error("there is no node {node} in the configuration: use one of {known}, or add it")]
@@ -59,7 +62,7 @@ pub enum ConfigError {
     LocalRegion(RegionId),
     #[error(
         "{0} serves plain HTTP to other machines: create a certificate with `atoll certs https` and \
-         add [https] to the configuration"
+         add [https] to the configuration, without plain_http = \"always\""
     )]
     UnencryptedListener(HostPort),
     #[error("backup {0} is not encrypted: set key_file, and use a new target")]

@@ -4,7 +4,7 @@
 //! passed every check, so other modules do not validate it again. Errors report the file, line,
 //! field and a suggested fix.
 //!
-//! Only [`ClusterConfig::load`] performs I/O. The module must not resolve names, open sockets or
+//! Only the `load` functions perform I/O. The module must not resolve names, open sockets or
 //! read the environment.
 //!
 //! - [`types`]: the validated configuration and its lookup methods.
@@ -14,6 +14,7 @@
 //! - `nodes`: additional nodes for `atoll dev --nodes`.
 //! - `public`: public URLs and website domains.
 //! - `storage`: disks, erasure coding and the cold tier.
+//! - `settings`: overrides from flags and the environment.
 //! - [`error`]: error types.
 //! - `raw`, `source`, `parse` and `parse_links`: the parser.
 
@@ -31,9 +32,11 @@ mod options;
 mod parse;
 mod parse_links;
 mod parse_roles;
+mod parse_units;
 mod placement;
 mod public;
 mod raw;
+mod settings;
 mod source;
 mod storage;
 mod types;
@@ -57,7 +60,8 @@ pub use host_port::HostPortError;
 pub use link::{Bandwidth, LinkChange, Quantity};
 pub use link::{Direction, LinkShape};
 pub use oidc::{ClaimRule, JwtAlgorithm, OidcConfig, secure_url};
-pub use options::AuditOptions;
+pub use options::{AuditOptions, PlainHttp};
+pub use settings::{Setting, Settings};
 pub use options::{
     ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions, ReplicationOptions, StorageOptions,
 };

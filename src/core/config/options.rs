@@ -257,6 +257,18 @@ pub struct HttpsOptions {
     pub certificate: PathBuf,
     /// `key`, default `https.key`: the private key of the server certificate.
     pub key: PathBuf,
+    /// `plain_http`, default `never`.
+    pub plain_http: PlainHttp,
+}
+
+/// Determines when an HTTPS port also accepts plain HTTP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PlainHttp {
+    Never,
+    /// For connections from a loopback address, which do not cross a network.
+    Loopback,
+    Always,
 }
 
 impl Default for HttpsOptions {
@@ -264,6 +276,7 @@ impl Default for HttpsOptions {
         Self {
             certificate: "https.pem".into(),
             key: "https.key".into(),
+plain_http: PlainHttp::Never,
         }
     }
 }

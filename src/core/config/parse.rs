@@ -1,7 +1,6 @@
 //! Parses `regions.toml` into a [`ClusterConfig`], reporting the first error with its line number.
 //!
-//! [`ClusterConfig::load`], which reads the file, is the only function in `config` that performs
-//! I/O.
+//! [`read_text`] is the only function in `config` that performs I/O.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -35,6 +34,22 @@ const PARTITIONS_DEFAULT: u32 = 64;
 impl ClusterConfig {
     /// Reads and parses the file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
+Self::parse(&path.display().to_string(), &read_text(path)?)
+    }
+
+    /// Parses the contents of a configuration file. `file_name` is used only in error messages.
+    pub fn parse(file_name: &str, text: &str) -> Result<Self, ConfigError> {
+let resolved = Source { file_name, text }.resolve_units()?;
+let text = resolved.as_str();
+        let source = Source { file_name, text };
+        let toml = toml::Deserializer::parse(text).map_err(|error| source.syntax_error(&error))?;
+        let raw = RawCluster::deserialize(toml).map_err(|error| source.schema_error(error))?;
+        source.cluster(&raw)
+    }
+}
+
+/// Reads a configuration file.
+pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
         let cannot_read = |source| ConfigError::Read {
             path: path.to_owned(),
             source,
@@ -58,16 +73,7 @@ impl ClusterConfig {
             let file_name = &file_name;
             Source { file_name, text }.field_error("encoding", end..end, FieldError::NotUtf8)
         })?;
-        Self::parse(&file_name, text)
-    }
-
-    /// Parses the contents of a configuration file. `file_name` is used only in error messages.
-    pub fn parse(file_name: &str, text: &str) -> Result<Self, ConfigError> {
-        let source = Source { file_name, text };
-        let toml = toml::Deserializer::parse(text).map_err(|error| source.syntax_error(&error))?;
-        let raw = RawCluster::deserialize(toml).map_err(|error| source.schema_error(error))?;
-        source.cluster(&raw)
-    }
+Ok(text.to_owned())
 }
 
 /// Tracks the line on which each name and address first appears, for reporting duplicates.

@@ -11,7 +11,7 @@ use super::error::ConfigError;
 use super::host_port::HostPort;
 use super::link::{Direction, LinkShape};
 use super::options::{
-    AuditOptions, AuthOptions, ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions,
+    AuditOptions, AuthOptions, ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, PlainHttp, ProxyOptions,
     ReplicationOptions, StorageOptions,
 };
 use crate::config::destinations::{BackupConfig, SinkConfig};
@@ -163,6 +163,11 @@ impl ClusterConfig {
         self.nodes()
             .map(|(region, node)| (region.id, self.url(&node.http)))
             .collect()
+    }
+
+    /// Returns when the client ports accept plain HTTP.
+    pub fn plain_http(&self) -> PlainHttp {
+        self.https.as_ref().map_or(PlainHttp::Always, |https| https.plain_http)
     }
 
     fn url(&self, address: &HostPort) -> String {

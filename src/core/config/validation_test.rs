@@ -182,10 +182,10 @@ fn type_errors_state_the_expected_type() {
         &["`3`", "string"],
     );
     assert_rejected(
-        &format!("{MINIMAL}[http]\nrequest_timeout_ms = \"5s\"\n"),
+        &format!("{MINIMAL}[http]\nrequest_timeout_ms = \"5GiB\"\n"),
         9,
         "http.request_timeout_ms",
-        &["5s", "whole number"],
+        &["5GiB", "duration"],
     );
     assert_rejected(
         &format!("{MINIMAL}[replication]\nlanes = 1.5\n"),

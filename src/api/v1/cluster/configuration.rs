@@ -1,6 +1,6 @@
 //! Endpoints that inspect this node's configuration and reload it without a restart.
 
-use atoll_client::admin::configuration::Configuration;
+use atoll_client::admin::configuration::{Configuration, ConfiguredSetting};
 use atoll_runtime::env::format_time;
 use atoll_services::admin::{ConfigurationView, ReloadMode};
 use axum::http::StatusCode;
@@ -41,11 +41,13 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
 ];
 
 fn describe(view: ConfigurationView) -> Configuration {
+let settings = view.settings.into_iter().map(|setting| ConfiguredSetting { key: setting.key, value: setting.value, source: setting.source });
     Configuration {
         version: view.version,
         since: format_time(view.since),
         next: view.next,
         error: view.error,
+settings: settings.collect(),
     }
 }
 

@@ -1,13 +1,15 @@
-//! `atoll config`: shows or reloads a node's configuration.
+//! `atoll config`: shows, checks or reloads a node's configuration.
 
 use std::time::{Duration, Instant};
 
 use atoll_client::admin::configuration::Configuration;
 use clap::Subcommand;
 
+use super::config_check::{self, CheckArgs};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 use crate::progress::{PollPace, Poller};
+use crate::text::columns;
 
 /// Maximum time to wait for a reload, which normally takes a second or two.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -15,8 +17,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Show the active version of regions.toml
+    /// Show the node's active settings and the source of each
     Show,
+    /// Check a configuration without applying it; needs no running node
+    Check(CheckArgs),
     /// Reload the node's regions.toml without a restart
     #[command(
         after_help = "Requests pause for a second or two during a reload. Changes that would orphan
@@ -32,22 +36,38 @@ data are rejected. Reload one node at a time:
 
 /// Runs `config`.
 pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+    match command {
+        ConfigCommand::Show => show(context).await,
+        ConfigCommand::Check(args) => config_check::run(&args, context),
+        ConfigCommand::Reload { new_incarnation } => reload(new_incarnation, context).await,
+    }
+}
+
+async fn show(context: &mut Context) -> Result<CommandOutcome, CliError> {
+    let (raw, current) = context.connection.client()?.configuration().await?;
+    let mut text = text(&current);
+    if !current.settings.is_empty() {
+        let rows = current.settings.into_iter().map(|setting| [setting.key, setting.value, setting.source]);
+        let table = columns(["setting", "value", "source"], rows, "");
+        text.push_str(&format!("\n\n{table}\n\nAll other settings have their default values."));
+    }
+    context.show(&raw, &text)?;
+    Ok(CommandOutcome::from(current.error.is_none()))
+}
+
+async fn reload(new_incarnation: bool, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
-    let (mut raw, mut current) = match command {
-        ConfigCommand::Show => client.configuration().await?,
-        ConfigCommand::Reload { new_incarnation } => client.reload_configuration(new_incarnation).await?,
-    };
+    let (mut raw, mut current) = client.reload_configuration(new_incarnation).await?;
     let started = Instant::now();
     let mut poller = Poller::new(PollPace::Fast);
     while current.next.is_some()
-        && matches!(command, ConfigCommand::Reload { .. })
         && started.elapsed() < TIMEOUT
     {
         poller.pause().await;
         (raw, current) = client.configuration().await?;
     }
     context.show(&raw, &text(&current))?;
-    let is_complete = matches!(command, ConfigCommand::Show) || current.next.is_none();
+    let is_complete = current.next.is_none();
     Ok(CommandOutcome::from(is_complete && current.error.is_none()))
 }
 

@@ -1,6 +1,7 @@
 //! Commands that change the nodes, regions, placements and configuration of a cluster.
 
 pub(crate) mod config;
+mod config_check;
 mod departure;
 pub(crate) mod link;
 pub(crate) mod nodes;

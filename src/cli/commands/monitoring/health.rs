@@ -2,12 +2,11 @@
 //! containers that have no other HTTP client.
 
 use std::fmt::Display;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use atoll_client::admin::health::{DurabilityHealth, Health, HealthProbe};
-use atoll_core::config::{ClusterConfig, ConfigError, HostPort};
+use atoll_core::config::{ClusterConfig, ConfigError};
 use atoll_core::model::ids::NodeId;
 use clap::Args;
 
@@ -16,11 +15,12 @@ use crate::client_command::Context;
 use crate::endpoints::BaseUrl;
 use crate::error::{CliError, CommandOutcome};
 use crate::limits;
+use crate::node::local::local_address;
 
 /// Arguments of `health`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Probes --endpoint if given, otherwise the listen address of --node in --config, otherwise http://127.0.0.1:8101.
+    after_help = "Probes --endpoint if given, otherwise the listen address of --node in --config, otherwise the node on this machine.
 
 As a container health check:
   HEALTHCHECK CMD atoll health live"
@@ -43,7 +43,7 @@ pub(crate) async fn run(args: HealthArgs, context: &mut Context) -> Result<Comma
     let endpoint = match (context.connection.endpoints.first(), &args.node) {
         (Some(given), _) => given.clone(),
         (None, Some(node)) => local_url(&ClusterConfig::load(&args.config)?, node)?,
-        (None, None) => BaseUrl::default_node(),
+        (None, None) => BaseUrl::local_node(),
     };
     let timeout = Duration::from_millis(options.timeout_ms).min(limits::HEALTH_TIMEOUT);
     let client = Client::without_key(endpoint, options, timeout)?;
@@ -77,14 +77,7 @@ fn line(probe: HealthProbe, passes: bool, state: &dyn Display, reasons: &[String
 /// loopback.
 fn local_url(config: &ClusterConfig, node: &NodeId) -> Result<BaseUrl, ConfigError> {
     let (_, node) = config.node(node)?;
-    let listen = &node.http_listen;
-    let loopback: IpAddr = match listen.ip() {
-        Some(IpAddr::V4(ip)) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        Some(IpAddr::V6(ip)) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        _ => return Ok(BaseUrl::for_node(config, node, listen.clone())),
-    };
-    let loopback = HostPort::from(SocketAddr::new(loopback, listen.port()));
-    Ok(BaseUrl::for_node(config, node, loopback))
+Ok(BaseUrl::for_node(config, node, local_address(&node.http_listen)))
 }
 
 #[cfg(test)]

@@ -11,25 +11,29 @@ use clap::Args;
 use data_encoding::BASE64;
 use toml::Table;
 
-use super::{AUTH_KEY, FORMAT, RecoverySecrets, Summary, absolute, file_options, invalid, read_text};
+use super::{AUTH_KEY, FORMAT, RecoverySecrets, Summary, absolute, file_options, invalid};
 use crate::error::CliError;
+use crate::node::config_location::ConfigLocation;
 
 /// Arguments of `backup secrets save`.
 #[derive(Debug, Args)]
 pub(crate) struct SaveArgs {
     /// The file to create or complete
     file: PathBuf,
-    /// Cluster configuration file
-    #[arg(long, value_name = "FILE", default_value = "regions.toml")]
-    config: PathBuf,
+    /// Cluster configuration file or node directory [default: ./regions.toml, or else the node on
+    /// this machine]
+    #[arg(long, value_name = "PATH")]
+    config: Option<PathBuf>,
     /// The node's certificate directory [default: `certs` next to the configuration file]
     #[arg(long, value_name = "DIR", env = "ATOLL_CERTS")]
     certs: Option<PathBuf>,
 }
 
 pub(super) async fn run(args: &SaveArgs) -> Result<Summary, CliError> {
-    let cluster = ClusterConfig::load(&args.config)?;
-    let config = read_text(&args.config)?;
+let location = ConfigLocation::find(args.config.as_deref())?;
+let settings = location.load()?;
+    let cluster = settings.config;
+let config = settings.text;
     let mut table: Table = config.parse().map_err(invalid)?;
     let mut secrets = if args.file.exists() {
         RecoverySecrets::read(&args.file)?
@@ -42,13 +46,13 @@ pub(super) async fn run(args: &SaveArgs) -> Result<Summary, CliError> {
         }
     };
     if secrets.config.parse::<Table>().map_err(invalid)? != table {
-        return Err(outdated(&args.config));
+        return Err(outdated(&location.file));
     }
     let mut summary = Summary::default();
     let certs = args
         .certs
         .clone()
-        .unwrap_or_else(|| args.config.with_file_name("certs"));
+        .unwrap_or_else(|| location.certs());
     add_certificate_directory(&mut secrets, &cluster, &certs, &mut summary)?;
     let opened = open_backups(&secrets, &cluster, &mut summary).await;
     let mut global = cluster.backups.iter().filter(|backup| backup.placement.is_none());

@@ -19,6 +19,22 @@ pub struct Configuration {
     pub next: Option<String>,
     /// The reason why the last reload was not applied, or null if it succeeded.
     pub error: Option<String>,
+    /// The settings that are given explicitly. All other settings have their default values. Empty
+    /// for `atoll dev`.
+    #[serde(default)]
+    pub settings: Vec<ConfiguredSetting>,
+}
+
+/// The value of a setting, and its source.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ConfiguredSetting {
+    /// The dotted path of the setting, such as `http.drain_ms`.
+    pub key: String,
+    /// The value as it was written.
+    pub value: String,
+    /// The file, flag or environment variable that provides the value, or `cluster`.
+    pub source: String,
 }
 
 impl NodeClient {

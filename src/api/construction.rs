@@ -6,6 +6,7 @@ use std::time::Duration;
 use atoll_cluster::EngineState;
 use atoll_coordinator::Coordinator;
 use atoll_coordinator::consistency::RemoteLookups;
+use atoll_core::config::PlainHttp;
 use atoll_core::config::{Api, ClusterConfig};
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
@@ -257,6 +258,10 @@ fn regional_urls(
 fn local_website_url(config: &ClusterConfig, state: &EngineState) -> Option<String> {
     let (_, node) = config.node(&state.identity.node).ok()?;
     let port = node.s3_listen.as_ref()?.port();
-    let scheme = if config.https.is_some() { "https" } else { "http" };
+    let scheme = if config.plain_http() == PlainHttp::Never {
+        "https"
+    } else {
+        "http"
+    };
     Some(format!("{scheme}://{LOCAL_WEBSITE_DOMAIN}:{port}"))
 }

@@ -127,8 +127,8 @@ Exit codes: 0 success; 1 failure, not found or not equal; 2 usage error.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a single node, for production
-    Serve(node::ServeArgs),
+    /// Run a node; creates a cluster if the directory is empty
+    Serve(Box<node::ServeArgs>),
     /// Route clients to the nearest healthy region: run a name server, show its state, drain regions
     #[command(subcommand)]
     Dns(dns::DnsCommand),

@@ -22,7 +22,7 @@ const VERSION_DIGITS: usize = 12;
 pub type LoadConfig = Box<dyn Fn() -> Result<Settings, ConfigError> + Send + Sync>;
 
 struct State {
-entries: Vec<Setting>,
+    entries: Vec<Setting>,
     config: ClusterConfig,
     version: String,
     /// Certificates in effect when the node started or last reloaded its configuration.
@@ -37,7 +37,7 @@ entries: Vec<Setting>,
 
 /// A validated configuration that has not been applied yet.
 struct PendingConfig {
-entries: Vec<Setting>,
+    entries: Vec<Setting>,
     version: String,
     config: ClusterConfig,
     certificates: NodeCertificates,
@@ -67,7 +67,7 @@ impl ConfigFile {
     /// Tracks the configuration that a node starts with. `dir` contains the certificates and
     /// `auth.key`.
     pub fn new(
-settings: Settings,
+        settings: Settings,
         region: RegionId,
         node: NodeId,
         dir: &Path,
@@ -75,9 +75,9 @@ settings: Settings,
     ) -> Arc<Self> {
         let certificates = CertificateDir::new(dir).node(node);
         let auth_key = dir.join(atoll_auth::FILE_NAME);
-let Settings { config, entries, .. } = settings;
+        let Settings { config, entries, .. } = settings;
         let state = State {
-entries,
+            entries,
             version: version_of(&config),
             config,
             // Errors can be ignored here, because they make node startup fail anyway.
@@ -130,7 +130,7 @@ entries,
         match result {
             Ok(()) => {
                 state.config = next.config;
-state.entries = next.entries;
+                state.entries = next.entries;
                 state.version = next.version;
                 state.certificates = Some(next.certificates);
                 state.auth_key = next.auth_key;
@@ -205,7 +205,7 @@ state.entries = next.entries;
             || state.auth_key != auth_key
         {
             state.pending = Some(PendingConfig {
-entries,
+                entries,
                 version,
                 config,
                 certificates,
@@ -214,8 +214,8 @@ entries,
             });
             self.reload_requested.notify_one();
         } else {
-state.entries = entries;
-}
+            state.entries = entries;
+        }
         state.error = None;
         Ok(())
     }
@@ -229,7 +229,7 @@ impl ConfigProvider for ConfigFile {
             since: state.since,
             next: state.pending.as_ref().map(|next| next.version.clone()),
             error: state.error.clone(),
-settings: state.entries.clone(),
+            settings: state.entries.clone(),
         }
     }
 

@@ -36,7 +36,7 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
     }
     ConnectionLimits {
         trusted_proxies: cluster.proxy.trusted.as_slice().into(),
-plain_http: cluster.plain_http(),
+        plain_http: cluster.plain_http(),
         ..limits
     }
 }
@@ -62,7 +62,7 @@ fn capped_limits(http: &HttpOptions, connections: usize) -> ConnectionLimits {
             .clamp(limits::OVERFLOW_CONNECTIONS_MIN, limits::OVERFLOW_CONNECTIONS_MAX),
         idle: http.idle_timeout,
         trusted_proxies: Arc::default(),
-plain_http: PlainHttp::Never,
+        plain_http: PlainHttp::Never,
     }
 }
 

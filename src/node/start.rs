@@ -48,7 +48,8 @@ use crate::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_thr
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The hook of [`Node::start_with`].
-pub type BeforeServing = Box<dyn FnOnce(Arc<ReloadableServer>) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
+pub type BeforeServing =
+    Box<dyn FnOnce(Arc<ReloadableServer>) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
 
 /// Resources that survive a configuration reload.
 struct NodeResources {
@@ -196,9 +197,9 @@ impl Node {
         };
         let components = resources.assemble(cluster, network, access).await?;
         let server = ReloadableServer::new(components.core.http_service());
-if let Some(hook) = before_serving {
-hook(Arc::clone(&server)).await;
-}
+        if let Some(hook) = before_serving {
+            hook(Arc::clone(&server)).await;
+        }
         let https = resources.https.as_ref();
         let servers = Servers::start(listeners, &limits, https, &server, &resources.supervisor);
         Ok(Self {

@@ -41,8 +41,8 @@ pub struct ConnectionLimits {
     /// Proxies that are trusted to report the client's address. `per_address` applies to the
     /// reported address instead of the proxy's address.
     pub trusted_proxies: Arc<[IpNetwork]>,
-/// Applies only to a port that serves HTTPS.
-pub plain_http: PlainHttp,
+    /// Applies only to a port that serves HTTPS.
+    pub plain_http: PlainHttp,
 }
 
 #[cfg(any(test, feature = "testing"))]
@@ -55,7 +55,7 @@ impl ConnectionLimits {
             overflow: limits::OVERFLOW_CONNECTIONS_MIN,
             idle: Duration::from_secs(75),
             trusted_proxies: Arc::default(),
-plain_http: PlainHttp::Never,
+            plain_http: PlainHttp::Never,
         }
     }
 }
@@ -384,14 +384,14 @@ pub(crate) struct HttpConnection {
 }
 
 impl HttpConnection {
-/// Returns whether `client` may send plain HTTP to a port that serves HTTPS.
-pub(super) fn allows_plain_http(&self, client: IpAddr) -> bool {
-match self.port.0.lock().limits.plain_http {
-PlainHttp::Never => false,
-PlainHttp::Loopback => client.is_loopback(),
-PlainHttp::Always => true,
-}
-}
+    /// Returns whether `client` may send plain HTTP to a port that serves HTTPS.
+    pub(super) fn allows_plain_http(&self, client: IpAddr) -> bool {
+        match self.port.0.lock().limits.plain_http {
+            PlainHttp::Never => false,
+            PlainHttp::Loopback => client.is_loopback(),
+            PlainHttp::Always => true,
+        }
+    }
 
     /// Stores the abort handle of the connection's task, which is used to close the connection on
     /// eviction.

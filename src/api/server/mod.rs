@@ -215,10 +215,10 @@ async fn connection<A, F>(
     };
     match accepted {
         Ok(mut accepted) => {
-peer.client.is_encrypted |= matches!(accepted.stream, Either::Right(_));
-accepted.is_misdirected = accepted.is_misdirected && !conn.allows_plain_http(peer.client.address);
-serve_requests(accepted, peer, &conn, handler).await;
-}
+            peer.client.is_encrypted |= matches!(accepted.stream, Either::Right(_));
+            accepted.is_misdirected = accepted.is_misdirected && !conn.allows_plain_http(peer.client.address);
+            serve_requests(accepted, peer, &conn, handler).await;
+        }
         Err(error) => tracing::debug!(%address, %error, "TLS handshake failed"),
     }
 }
@@ -430,8 +430,10 @@ async fn drive_with_timeout(
 }
 
 fn misdirected() -> Problem {
-    Problem::invalid("this port accepts only HTTPS: use an https:// URL, or see the node's --plain-http option; \
-         nothing was changed")
+    Problem::invalid(
+        "this port accepts only HTTPS: use an https:// URL, or see the node's --plain-http option; \
+         nothing was changed",
+    )
 }
 
 fn fragment_in_target() -> Problem {

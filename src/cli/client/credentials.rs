@@ -124,8 +124,12 @@ pub(crate) fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf>
         let login = saved_login(&url.advertised()).ok()??;
         Some(login_file()?.with_file_name(login.ca?))
     };
-let local = || Some(LocalNode::serving(url)?.dir.certs().join("ca.pem"));
-    options.ca_file().map(Path::to_owned).or_else(saved).or_else(local)
+    let local = || Some(LocalNode::serving(url)?.dir.certs().join("ca.pem"));
+    options
+        .ca_file()
+        .map(Path::to_owned)
+        .or_else(saved)
+        .or_else(local)
 }
 
 /// Returns the TLS settings for `url`, or `None` for plain HTTP.
@@ -187,7 +191,10 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
         let nodes: Option<Vec<LocalNode>> = urls.iter().map(LocalNode::serving).collect();
         Some(nodes?.first()?.dir.auth_key()).filter(|path| path.exists())
     };
-    auth_key_file(options).or_else(local).map(|path| log_in(&path)).transpose()
+    auth_key_file(options)
+        .or_else(local)
+        .map(|path| log_in(&path))
+        .transpose()
 }
 
 /// Renews the single sign-on login of `url`, and of the endpoints that share the login. A failure

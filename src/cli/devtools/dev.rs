@@ -163,10 +163,10 @@ impl DevArgs {
     /// Loads the configuration and adds the nodes requested by `--nodes`.
     fn load(&self) -> Result<ClusterConfig, ConfigError> {
         let default = Some(Path::new("regions.toml")).filter(|path| path.symlink_metadata().is_ok());
-let mut config = match self.config.as_deref().or(default) {
-Some(path) => ClusterConfig::load(path)?,
-None => ClusterConfig::parse("the built-in regions.toml", include_str!("../../../regions.toml"))?,
-};
+        let mut config = match self.config.as_deref().or(default) {
+            Some(path) => ClusterConfig::load(path)?,
+            None => ClusterConfig::parse("the built-in regions.toml", include_str!("../../../regions.toml"))?,
+        };
         if let Some(nodes) = self.nodes {
             config = config.with_nodes(nodes)?;
         }

@@ -34,8 +34,11 @@ pub(crate) struct AddressArgs {
 }
 
 fn parse_host(text: &str) -> Result<String, &'static str> {
-    let address = join(text.trim_matches(['[', ']']), 1).ok().filter(|address| !address.is_unspecified());
-    let address = address.ok_or("use a host name or an IP address that other machines can reach, without a port")?;
+    let address = join(text.trim_matches(['[', ']']), 1)
+        .ok()
+        .filter(|address| !address.is_unspecified());
+    let address =
+        address.ok_or("use a host name or an IP address that other machines can reach, without a port")?;
     Ok(address.host().to_owned())
 }
 
@@ -83,7 +86,12 @@ impl AddressArgs {
     }
 
     /// Applies the options to `addresses`, and replaces the advertised host `outdated`.
-    pub(super) fn apply(&self, mut addresses: Addresses, outdated: Option<&str>, detected: &str) -> Addresses {
+    pub(super) fn apply(
+        &self,
+        mut addresses: Addresses,
+        outdated: Option<&str>,
+        detected: &str,
+    ) -> Addresses {
         for listener in &mut addresses.0 {
             let previous = listener.clone();
             let given = match listener.field {
@@ -102,7 +110,11 @@ impl AddressArgs {
             };
             // An advertised port that differs from the listen port describes port forwarding.
             let is_forwarded = previous.advertised.port() != previous.listen.port();
-            let port = if is_forwarded { previous.advertised.port() } else { listen.port() };
+            let port = if is_forwarded {
+                previous.advertised.port()
+            } else {
+                listen.port()
+            };
             listener.advertised = join(host, port).expect("the host and the port come from valid addresses");
             listener.listen = if listen.is_unspecified() && host.contains(':') {
                 SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port())).into()
@@ -123,7 +135,11 @@ impl Addresses {
         ];
         let listeners = pairs.into_iter().filter_map(|(field, pair)| {
             let (advertised, listen) = pair?;
-            Some(Listener { field, advertised: advertised.clone(), listen: listen.clone() })
+            Some(Listener {
+                field,
+                advertised: advertised.clone(),
+                listen: listen.clone(),
+            })
         });
         Self(listeners.collect())
     }
@@ -132,7 +148,12 @@ impl Addresses {
     pub(crate) fn node_table(&self, node: NodeId) -> Table {
         let mut table = Table::new();
         table.insert("id".to_owned(), node.as_str().into());
-        for Listener { field, advertised, listen } in &self.0 {
+        for Listener {
+            field,
+            advertised,
+            listen,
+        } in &self.0
+        {
             table.insert((*field).to_owned(), advertised.to_string().into());
             table.insert(format!("{field}_listen"), listen.to_string().into());
         }
@@ -141,9 +162,17 @@ impl Addresses {
 
     /// Returns the names for the node's HTTPS certificate.
     pub(crate) fn hosts(&self) -> Vec<String> {
-        let addresses = self.0.iter().flat_map(|listener| [&listener.advertised, &listener.listen]);
-        let named = addresses.filter(|address| !address.is_unspecified()).map(HostPort::host);
-        let mut hosts: Vec<String> = named.chain(["localhost", "127.0.0.1", "::1"]).map(str::to_owned).collect();
+        let addresses = self
+            .0
+            .iter()
+            .flat_map(|listener| [&listener.advertised, &listener.listen]);
+        let named = addresses
+            .filter(|address| !address.is_unspecified())
+            .map(HostPort::host);
+        let mut hosts: Vec<String> = named
+            .chain(["localhost", "127.0.0.1", "::1"])
+            .map(str::to_owned)
+            .collect();
         hosts.sort();
         hosts.dedup();
         hosts
@@ -174,10 +203,12 @@ impl Addresses {
 pub(super) fn replace_field(text: &str, node: NodeId, field: &str, value: &Value) -> Option<String> {
     let file = DeTable::parse(text).ok()?;
     let regions = file.get_ref().get("region")?.get_ref().as_array()?;
-    let lists = regions.iter().filter_map(|region| region.get_ref().get("node")?.get_ref().as_array());
-    let entry = lists
-        .flatten()
-        .find(|entry| entry.get_ref().get("id").and_then(|id| id.get_ref().as_str()) == Some(node.as_str()))?;
+    let lists = regions
+        .iter()
+        .filter_map(|region| region.get_ref().get("node")?.get_ref().as_array());
+    let entry = lists.flatten().find(|entry| {
+        entry.get_ref().get("id").and_then(|id| id.get_ref().as_str()) == Some(node.as_str())
+    })?;
     let mut edited = text.to_owned();
     edited.replace_range(entry.get_ref().get(field)?.span(), &value.to_string());
     Some(edited)
@@ -189,14 +220,22 @@ pub(super) fn detect_host() -> String {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let networks = routes.lines().filter_map(|line| {
         let destination = u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok()?;
-        Some(SocketAddr::from((Ipv4Addr::from(u32::from_be(destination) | 1), 9)))
+        Some(SocketAddr::from((
+            Ipv4Addr::from(u32::from_be(destination) | 1),
+            9,
+        )))
     });
-    let probes = ROUTE_PROBES.iter().filter_map(|probe| probe.parse::<SocketAddr>().ok());
+    let probes = ROUTE_PROBES
+        .iter()
+        .filter_map(|probe| probe.parse::<SocketAddr>().ok());
     let is_usable = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_unspecified(),
         IpAddr::V6(ip) => !ip.is_unicast_link_local(),
     };
-    let detected = probes.chain(networks).filter_map(|target| source_address(target).ok()).find(is_usable);
+    let detected = probes
+        .chain(networks)
+        .filter_map(|target| source_address(target).ok())
+        .find(is_usable);
     detected.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)).to_string()
 }
 
@@ -212,7 +251,11 @@ mod tests {
     use super::*;
 
     fn args(advertise: &str, http: &str) -> AddressArgs {
-        AddressArgs { advertise: parse_host(advertise).ok(), http: parse_listen(http).ok(), ..AddressArgs::default() }
+        AddressArgs {
+            advertise: parse_host(advertise).ok(),
+            http: parse_listen(http).ok(),
+            ..AddressArgs::default()
+        }
     }
 
     #[test]
@@ -220,8 +263,16 @@ mod tests {
         for (first, second, expected) in [
             (args("", ""), args("", ""), "10.0.0.2:8101 0.0.0.0:8101"),
             (args("a.test", ":80"), args("", ""), "a.test:80 0.0.0.0:80"),
-            (args("a.test", ""), args("", "127.0.0.1:81"), "a.test:81 127.0.0.1:81"),
-            (args("", "127.0.0.1:80"), args("", ""), "127.0.0.1:80 127.0.0.1:80"),
+            (
+                args("a.test", ""),
+                args("", "127.0.0.1:81"),
+                "a.test:81 127.0.0.1:81",
+            ),
+            (
+                args("", "127.0.0.1:80"),
+                args("", ""),
+                "127.0.0.1:80 127.0.0.1:80",
+            ),
             (args("", "127.0.0.1:80"), args("", "80"), "10.0.0.2:80 0.0.0.0:80"),
             (args("", ""), args("fd00::1", ""), "[fd00::1]:8101 [::]:8101"),
         ] {

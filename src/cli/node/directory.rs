@@ -70,7 +70,7 @@ impl From<NodeIdentity> for NodeState {
             plain_http: None,
             needs_first_key: false,
             access_key: None,
-endpoint: None,
+            endpoint: None,
             overrides: Vec::new(),
         }
     }
@@ -164,7 +164,11 @@ impl NodeDirectory {
         {
             return Err(error);
         }
-        let opened = File::options().write(true).create(true).truncate(false).open(path);
+        let opened = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path);
         let mut file = opened.map_err(|error| self.access_error(error))?;
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
@@ -262,5 +266,8 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 
 /// Returns the ID of this process's network namespace, which is empty on systems other than Linux.
 fn network_namespace() -> String {
-    fs::read_link("/proc/self/ns/net").unwrap_or_default().display().to_string()
+    fs::read_link("/proc/self/ns/net")
+        .unwrap_or_default()
+        .display()
+        .to_string()
 }

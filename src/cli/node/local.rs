@@ -45,7 +45,9 @@ impl LocalNode {
 
     fn running() -> Vec<Self> {
         let linked = links().into_iter().filter_map(|link| fs::read_link(link).ok());
-        let dirs = linked.chain([PathBuf::from(SYSTEM_DIRECTORY)]).map(|path| NodeDirectory::new(&path));
+        let dirs = linked
+            .chain([PathBuf::from(SYSTEM_DIRECTORY)])
+            .map(|path| NodeDirectory::new(&path));
         let nodes = dirs.filter_map(Self::read).chain(Self::selected());
         nodes.filter(|node| node.dir.is_running_here()).collect()
     }
@@ -73,7 +75,8 @@ impl LocalNode {
         let address = url.address();
         Self::running().into_iter().find(|node| {
             let local = node.url.address();
-            let is_alias = address.host() == "localhost" && local.is_loopback() && address.port() == local.port();
+            let is_alias =
+                address.host() == "localhost" && local.is_loopback() && address.port() == local.port();
             address == local || is_alias || (url.is_https() && *address == node.advertised)
         })
     }
@@ -105,7 +108,12 @@ fn link_directory() -> Option<PathBuf> {
 
 fn links() -> Vec<PathBuf> {
     let entries = link_directory().and_then(|dir| fs::read_dir(dir).ok());
-    entries.into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+    entries
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .collect()
 }
 
 /// Makes the node in `dir` visible to this user's commands, and removes the links of deleted nodes.

@@ -68,9 +68,11 @@ pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
     let _logs = start_logs();
     let result = runtime.block_on(server(signals));
     let code = match result {
-Ok(()) => ExitCode::SUCCESS,
-Err(error) => error.downcast_ref::<CliError>().map_or_else(|| fail(&*error), CliError::report),
-};
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => error
+            .downcast_ref::<CliError>()
+            .map_or_else(|| fail(&*error), CliError::report),
+    };
     // Tasks may still log while the runtime shuts down.
     drop(runtime);
     code

@@ -21,8 +21,14 @@ pub(crate) struct OverrideArgs {
 }
 
 fn parse_assignment(text: &str) -> Result<Setting, &'static str> {
-    let (key, value) = text.split_once('=').ok_or("use KEY=VALUE, such as http.drain_ms=5s")?;
-    Ok(Setting { key: key.trim().to_owned(), value: value.trim().to_owned(), source: "--set".to_owned() })
+    let (key, value) = text
+        .split_once('=')
+        .ok_or("use KEY=VALUE, such as http.drain_ms=5s")?;
+    Ok(Setting {
+        key: key.trim().to_owned(),
+        value: value.trim().to_owned(),
+        source: "--set".to_owned(),
+    })
 }
 
 impl OverrideArgs {
@@ -31,7 +37,10 @@ impl OverrideArgs {
         let mut overrides = Vec::new();
         for (name, value) in std::env::vars_os() {
             let source = name.to_string_lossy().into_owned();
-            let Some(path) = source.strip_prefix("ATOLL_").filter(|path| path.contains(SEPARATOR)) else {
+            let Some(path) = source
+                .strip_prefix("ATOLL_")
+                .filter(|path| path.contains(SEPARATOR))
+            else {
                 continue;
             };
             let key = path.to_ascii_lowercase().replace(SEPARATOR, ".");

@@ -34,13 +34,23 @@ pub(super) struct ProvisionArgs {
     #[arg(long, value_name = "ID", env = "ATOLL_ACCESS_KEY")]
     access_key: Option<String>,
     /// File that contains the ID of the admin key
-    #[arg(long, value_name = "FILE", env = "ATOLL_ACCESS_KEY_FILE", conflicts_with = "access_key")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "ATOLL_ACCESS_KEY_FILE",
+        conflicts_with = "access_key"
+    )]
     access_key_file: Option<PathBuf>,
     /// Secret of the admin key. Prefer the variable or a file, because other users can see arguments
     #[arg(long, value_name = "SECRET", env = "ATOLL_SECRET_KEY", hide_env_values = true)]
     secret_key: Option<String>,
     /// File that contains the secret of the admin key
-    #[arg(long, value_name = "FILE", env = "ATOLL_SECRET_KEY_FILE", conflicts_with = "secret_key")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "ATOLL_SECRET_KEY_FILE",
+        conflicts_with = "secret_key"
+    )]
     secret_key_file: Option<PathBuf>,
     /// Buckets to create if they do not exist, separated by commas
     #[arg(long, alias = "bucket", value_name = "NAMES", env = "ATOLL_BUCKETS")]
@@ -74,17 +84,25 @@ impl ProvisionArgs {
                     .map_err(|error| CliError::Usage(format!("--access-key or ATOLL_ACCESS_KEY: {error}")))?;
                 ChosenKeyId::check_secret(&secret)
                     .map_err(|error| CliError::Usage(format!("--secret-key or ATOLL_SECRET_KEY: {error}")))?;
-                Some(AdminKey { id, secret, is_generated: false })
+                Some(AdminKey {
+                    id,
+                    secret,
+                    is_generated: false,
+                })
             }
             _ => {
-                let advice = "an access key needs an ID and a secret: set both ATOLL_ACCESS_KEY and ATOLL_SECRET_KEY";
+                let advice =
+                    "an access key needs an ID and a secret: set both ATOLL_ACCESS_KEY and ATOLL_SECRET_KEY";
                 return Err(CliError::Usage(advice.to_owned()));
             }
         };
         let names = self.buckets.iter().flat_map(|list| list.split([',', ' ', '\n']));
-        let buckets: Result<Vec<Namespace>, NameError> =
-            names.filter(|name| !name.is_empty()).map(|name| Namespace::bucket(None, name)).collect();
-        let buckets = buckets.map_err(|error| CliError::Usage(format!("--buckets or ATOLL_BUCKETS: {error}")))?;
+        let buckets: Result<Vec<Namespace>, NameError> = names
+            .filter(|name| !name.is_empty())
+            .map(|name| Namespace::bucket(None, name))
+            .collect();
+        let buckets =
+            buckets.map_err(|error| CliError::Usage(format!("--buckets or ATOLL_BUCKETS: {error}")))?;
         Ok(Provisioning { key, buckets })
     }
 }
@@ -107,13 +125,23 @@ impl Provisioning {
         }
         let path = dir.path().join(FIRST_KEY_FILE);
         if !path.exists() {
-            write_private(&path, &format!("{}.{}\n", atoll_auth::new_key_id(), atoll_auth::new_secret()))?;
+            write_private(
+                &path,
+                &format!("{}.{}\n", atoll_auth::new_key_id(), atoll_auth::new_secret()),
+            )?;
         }
         let line = read_line(&path)?;
         let (id, secret) = line.split_once('.').ok_or_else(|| {
-            CliError::Input(format!("{} does not contain ID.SECRET: delete the file", path.display()))
+            CliError::Input(format!(
+                "{} does not contain ID.SECRET: delete the file",
+                path.display()
+            ))
         })?;
-        self.key = Some(AdminKey { id: id.to_owned(), secret: secret.to_owned(), is_generated: true });
+        self.key = Some(AdminKey {
+            id: id.to_owned(),
+            secret: secret.to_owned(),
+            is_generated: true,
+        });
         Ok(())
     }
 
@@ -121,7 +149,8 @@ impl Provisioning {
     pub(super) async fn apply(self, api: LocalApi, dir: Option<NodeDirectory>) -> Result<(), CliError> {
         let state = dir.as_ref().map(NodeDirectory::state).transpose()?.flatten();
         if let Some(key) = &self.key {
-            api.replace_key(key, state.and_then(|state| state.access_key)).await?;
+            api.replace_key(key, state.and_then(|state| state.access_key))
+                .await?;
         }
         for bucket in &self.buckets {
             let path = format!("/v1/s3/{bucket}");
@@ -164,7 +193,9 @@ impl LocalApi {
             // Revoking the key must not turn the next restart into an outage.
             tracing::error!(%detail, "the key in --access-key or ATOLL_ACCESS_KEY was not applied");
         } else if !status.is_success() {
-            return Err(CliError::Input(format!("cannot create access key {id}: {detail}")));
+            return Err(CliError::Input(format!(
+                "cannot create access key {id}: {detail}"
+            )));
         }
         let Some(previous) = previous.filter(|previous| previous != id) else {
             return Ok(());
@@ -195,10 +226,14 @@ impl LocalApi {
                 let login = load_auth_key(&self.auth_key)?.log_in(SystemTime::now());
                 builder = builder.header(header::AUTHORIZATION, format!("Bearer {login}"));
             }
-            let request = builder.body(Body::from(body.to_owned())).expect("bucket names are valid in a path");
+            let request = builder
+                .body(Body::from(body.to_owned()))
+                .expect("bucket names are valid in a path");
             let response = Arc::clone(&self.server).forward(request).await;
             let status = response.status();
-            let bytes = to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await.unwrap_or_default();
+            let bytes = to_bytes(response.into_body(), RESPONSE_BYTES_MAX)
+                .await
+                .unwrap_or_default();
             let text = String::from_utf8_lossy(&bytes).into_owned();
             let problem: Value = serde_json::from_str(&text).unwrap_or_default();
             let detail = problem["detail"].as_str().map_or(text, str::to_owned);

@@ -4,9 +4,9 @@ use std::error::Error;
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::PathBuf;
-use std::time::Duration;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_core::config::{ClusterConfig, ConfigError, HostPort, HostPortError, PlainHttp, Setting, Settings};
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
@@ -23,9 +23,9 @@ use crate::node::local;
 use crate::node::overrides::OverrideArgs;
 use crate::node::provision::{LocalApi, ProvisionArgs, Provisioning};
 use crate::node::setup::SetupArgs;
-use crate::output::print_line;
 use crate::node::signals::{ProcessSignals, ServerSignal};
 use crate::node::telemetry::TelemetryArgs;
+use crate::output::print_line;
 
 /// Time for which clients wait while the initial key and buckets are created. The creation then
 /// continues in the background, so that a node that cannot write is still open to its operator.
@@ -136,22 +136,43 @@ impl ServeArgs {
     async fn locate(&self, provisioning: &mut Provisioning) -> Result<NodeFiles, Box<dyn Error>> {
         let overrides = self.overrides.collect()?;
         // Treat empty environment variables as unset.
-        let certs = self.certs.clone().filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        let default_dir = std::env::var_os("ATOLL_DIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let certs = self
+            .certs
+            .clone()
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from);
+        let default_dir = std::env::var_os("ATOLL_DIR")
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from);
         let usage = |message: &str| CliError::Usage(message.to_owned());
         if let (Some(data), Some(region), Some(node)) = (&self.data, self.setup.region, self.setup.node) {
             if !self.setup.addresses.is_empty() {
                 return Err(usage(
                     "--advertise, --http, --s3 and --quic apply only to `atoll serve DIR`: change the \
                      addresses in the configuration file",
-                ).into());
+                )
+                .into());
             }
             if data.join("node.toml").exists() {
-                return Err(usage("--data names the directory of a whole node: run `atoll serve DIR`").into());
+                return Err(
+                    usage("--data names the directory of a whole node: run `atoll serve DIR`").into(),
+                );
             }
-            let config = self.config.clone().unwrap_or_else(|| PathBuf::from("regions.toml"));
+            let config = self
+                .config
+                .clone()
+                .unwrap_or_else(|| PathBuf::from("regions.toml"));
             let certs = certs.unwrap_or_else(|| config.with_file_name("certs"));
-            return Ok(NodeFiles { region, node, config, certs, data: data.clone(), overrides, dir: None, _lock: None });
+            return Ok(NodeFiles {
+                region,
+                node,
+                config,
+                certs,
+                data: data.clone(),
+                overrides,
+                dir: None,
+                _lock: None,
+            });
         }
         let path = self.dir.clone().or(default_dir).ok_or_else(|| usage(
             "no directory was given: run `atoll serve DIR`, which creates a cluster if DIR is empty, or pass \
@@ -159,7 +180,10 @@ impl ServeArgs {
         ))?;
         let dir = NodeDirectory::new(&path);
         if certs.is_some_and(|certs| certs != dir.certs()) {
-            return Err(usage("`atoll serve DIR` uses the certificates in DIR/certs: omit --certs and ATOLL_CERTS").into());
+            return Err(usage(
+                "`atoll serve DIR` uses the certificates in DIR/certs: omit --certs and ATOLL_CERTS",
+            )
+            .into());
         }
         let lock = dir.lock().await?;
         let state = Box::pin(self.setup.prepare(&dir, overrides)).await?;
@@ -277,10 +301,16 @@ async fn start(
 }
 
 /// Loads the configuration. If `checked_node` is set, that node must pass [`check_encryption`].
-fn load(files: &NodeFiles, peers: &[(RegionId, HostPort)], checked_node: Option<NodeId>) -> Result<Settings, ConfigError> {
+fn load(
+    files: &NodeFiles,
+    peers: &[(RegionId, HostPort)],
+    checked_node: Option<NodeId>,
+) -> Result<Settings, ConfigError> {
     let mut settings = Settings::load(&files.config, Some(files.node), &files.overrides)?;
     for (region, address) in peers {
-        settings.config.override_peer_address(&files.region, region, address)?;
+        settings
+            .config
+            .override_peer_address(&files.region, region, address)?;
     }
     if let Some(node) = checked_node {
         check_encryption(&settings.config, node)?;

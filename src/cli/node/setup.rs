@@ -44,7 +44,11 @@ pub(super) struct SetupArgs {
 
 impl SetupArgs {
     /// Creates or updates the files in `dir`, which the caller must have locked.
-    pub(super) async fn prepare(&self, dir: &NodeDirectory, overrides: Vec<Setting>) -> Result<NodeState, Box<dyn Error>> {
+    pub(super) async fn prepare(
+        &self,
+        dir: &NodeDirectory,
+        overrides: Vec<Setting>,
+    ) -> Result<NodeState, Box<dyn Error>> {
         let detected = detect_host();
         let mut state = match dir.state()? {
             Some(state) => state,
@@ -56,10 +60,23 @@ impl SetupArgs {
         self.update_overrides(&mut state, overrides);
         let config = dir.settings(&state)?.config;
         check_unchanged("cluster", self.cluster, &config.cluster)?;
-        check_unchanged("partitions", self.partitions.map(|count| count as usize), &config.partitions.ids().count())?;
+        check_unchanged(
+            "partitions",
+            self.partitions.map(|count| count as usize),
+            &config.partitions.ids().count(),
+        )?;
         let addresses = self.update_addresses(dir, &mut state, &config, &detected)?;
-        let name = NodeName { cluster: config.cluster, region: state.region, node: state.node };
-        ensure_certificates(&CertificateDir::new(dir.certs()), name, &addresses.hosts(), SystemTime::now())?;
+        let name = NodeName {
+            cluster: config.cluster,
+            region: state.region,
+            node: state.node,
+        };
+        ensure_certificates(
+            &CertificateDir::new(dir.certs()),
+            name,
+            &addresses.hosts(),
+            SystemTime::now(),
+        )?;
         dir.save(&state)?;
         Ok(state)
     }
@@ -75,12 +92,25 @@ impl SetupArgs {
     }
 
     /// Writes the configuration, the CA and the secret of a new cluster.
-    fn create_cluster(&self, dir: &NodeDirectory, addresses: &Addresses) -> Result<NodeIdentity, Box<dyn Error>> {
+    fn create_cluster(
+        &self,
+        dir: &NodeDirectory,
+        addresses: &Addresses,
+    ) -> Result<NodeIdentity, Box<dyn Error>> {
         let random_name = format!("atoll-{:06x}", SystemEntropy.next_u64() >> 40);
-        let cluster = self.cluster.map_or_else(|| random_name.parse::<ClusterName>(), Ok)?;
-        let region = self.region.map_or_else(|| DEFAULT_REGION.parse::<RegionId>(), Ok)?;
-        let node = self.node.map_or_else(|| format!("{region}-1").parse::<NodeId>(), Ok)?;
-        let partitions = self.partitions.map(|count| format!("partitions = {count}\n")).unwrap_or_default();
+        let cluster = self
+            .cluster
+            .map_or_else(|| random_name.parse::<ClusterName>(), Ok)?;
+        let region = self
+            .region
+            .map_or_else(|| DEFAULT_REGION.parse::<RegionId>(), Ok)?;
+        let node = self
+            .node
+            .map_or_else(|| format!("{region}-1").parse::<NodeId>(), Ok)?;
+        let partitions = self
+            .partitions
+            .map(|count| format!("partitions = {count}\n"))
+            .unwrap_or_default();
         let text = format!(
             "# Created by `atoll serve`. Apply changes with `atoll config reload`.\n\
              cluster = \"{cluster}\"\n{partitions}\n\
@@ -114,7 +144,10 @@ impl SetupArgs {
         })?;
         let config = ClusterConfig::load(&dir.config())?;
         let (region, entry) = config.node(&node)?;
-        let mut state = NodeState::from(NodeIdentity { region: region.id, node });
+        let mut state = NodeState::from(NodeIdentity {
+            region: region.id,
+            node,
+        });
         // A replacement machine usually has another IP address.
         state.detected_host = entry.http.ip().map(|ip| ip.to_string());
         Ok(state)
@@ -124,7 +157,14 @@ impl SetupArgs {
         state.plain_http = self.plain_http.clone().or(state.plain_http.take());
         if let Some(value) = state.plain_http.clone() {
             let source = "--plain-http or ATOLL_PLAIN_HTTP".to_owned();
-            overrides.insert(0, Setting { key: "https.plain_http".to_owned(), value, source });
+            overrides.insert(
+                0,
+                Setting {
+                    key: "https.plain_http".to_owned(),
+                    value,
+                    source,
+                },
+            );
         }
         for Setting { key, source, .. } in &state.overrides {
             if overrides.iter().all(|setting| setting.key != *key) {
@@ -145,7 +185,10 @@ impl SetupArgs {
         let node = state.node;
         let current = Addresses::of(config.node(&node)?.1);
         // Once other nodes depend on the address, a new default route must not change it.
-        let outdated = state.detected_host.as_deref().filter(|_| config.nodes().count() == 1);
+        let outdated = state
+            .detected_host
+            .as_deref()
+            .filter(|_| config.nodes().count() == 1);
         let old_fields = current.node_table(node);
         let new_fields = self.addresses.apply(current, outdated, detected).node_table(node);
         let path = dir.config();
@@ -160,7 +203,11 @@ impl SetupArgs {
                 Some(edited) => edited,
                 None => {
                     let mut file: Table = text.parse()?;
-                    let setting = Setting { key, value: value.to_string(), source: String::new() };
+                    let setting = Setting {
+                        key,
+                        value: value.to_string(),
+                        source: String::new(),
+                    };
                     setting.apply(&mut file, Some(node))?;
                     file.to_string()
                 }
@@ -168,8 +215,12 @@ impl SetupArgs {
         }
         let updated = Settings::parse("the new configuration", &text, Some(node), &state.overrides)?.config;
         let (_, entry) = updated.node(&node)?;
-state.endpoint = Some(LocalEndpoint { cluster: updated.cluster, url: url_of(&updated, &local_address(&entry.http_listen)), advertised: entry.http.to_string() });
-let addresses = Addresses::of(entry);
+        state.endpoint = Some(LocalEndpoint {
+            cluster: updated.cluster,
+            url: url_of(&updated, &local_address(&entry.http_listen)),
+            advertised: entry.http.to_string(),
+        });
+        let addresses = Addresses::of(entry);
         addresses.check_available()?;
         if text != original {
             write_private(&path, &text)?;
@@ -181,7 +232,11 @@ let addresses = Addresses::of(entry);
     }
 }
 
-fn check_unchanged<T: PartialEq + Display>(option: &str, given: Option<T>, saved: &T) -> Result<(), CliError> {
+fn check_unchanged<T: PartialEq + Display>(
+    option: &str,
+    given: Option<T>,
+    saved: &T,
+) -> Result<(), CliError> {
     match given {
         Some(given) if given != *saved => Err(CliError::Usage(format!(
             "this node was created with --{option} {saved}, which cannot change to {given}: omit --{option} and \

@@ -69,7 +69,11 @@ impl VerifyArgs {
         if !is_encrypted(data) {
             return Ok(None);
         }
-        let Some(config) = ConfigLocation::find(Some(&self.config))?.load()?.config.encryption else {
+        let Some(config) = ConfigLocation::find(Some(&self.config))?
+            .load()?
+            .config
+            .encryption
+        else {
             // Opening the store reports the missing key.
             return Ok(None);
         };
@@ -85,10 +89,12 @@ impl VerifyArgs {
 
     /// Verifies the data directory or the cluster, prints the report and returns the exit code.
     pub(crate) fn run(mut self, connection: ConnectionArgs) -> ExitCode {
-if let Some(dir) = self.data.as_deref().map(NodeDirectory::new) && matches!(dir.state(), Ok(Some(_))) {
-self.config = dir.config();
-self.data = Some(dir.data());
-}
+        if let Some(dir) = self.data.as_deref().map(NodeDirectory::new)
+            && matches!(dir.state(), Ok(Some(_)))
+        {
+            self.config = dir.config();
+            self.data = Some(dir.data());
+        }
         let Some(data) = &self.data else {
             return client_command::run(connection, async |context| {
                 Box::pin(missing_objects::run(CheckDepth::Locate, context)).await

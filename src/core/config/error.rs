@@ -29,7 +29,11 @@ pub enum ConfigError {
     },
     /// A setting from a flag or an environment variable is invalid.
     #[error("{origin}: {field}: {reason}")]
-    Override { origin: String, field: String, reason: String },
+    Override {
+        origin: String,
+        field: String,
+        reason: String,
+    },
     #[error("there is no region {region} in the configuration: use one of {known}, or add it")]
     UnknownRegion { region: RegionId, known: String },
     #[error("there is no node {node} in the configuration: use one of {known}, or add it")]

@@ -61,10 +61,10 @@ pub use link::{Bandwidth, LinkChange, Quantity};
 pub use link::{Direction, LinkShape};
 pub use oidc::{ClaimRule, JwtAlgorithm, OidcConfig, secure_url};
 pub use options::{AuditOptions, PlainHttp};
-pub use settings::{Setting, Settings};
 pub use options::{
     ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions, ReplicationOptions, StorageOptions,
 };
 pub use public::{Api, PublicUrl};
+pub use settings::{Setting, Settings};
 pub use storage::{ColdConfig, DiskConfig};
 pub use types::{ClusterConfig, NodeConfig, RegionConfig};

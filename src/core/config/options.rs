@@ -276,7 +276,7 @@ impl Default for HttpsOptions {
         Self {
             certificate: "https.pem".into(),
             key: "https.key".into(),
-plain_http: PlainHttp::Never,
+            plain_http: PlainHttp::Never,
         }
     }
 }

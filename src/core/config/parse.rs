@@ -34,13 +34,13 @@ const PARTITIONS_DEFAULT: u32 = 64;
 impl ClusterConfig {
     /// Reads and parses the file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-Self::parse(&path.display().to_string(), &read_text(path)?)
+        Self::parse(&path.display().to_string(), &read_text(path)?)
     }
 
     /// Parses the contents of a configuration file. `file_name` is used only in error messages.
     pub fn parse(file_name: &str, text: &str) -> Result<Self, ConfigError> {
-let resolved = Source { file_name, text }.resolve_units()?;
-let text = resolved.as_str();
+        let resolved = Source { file_name, text }.resolve_units()?;
+        let text = resolved.as_str();
         let source = Source { file_name, text };
         let toml = toml::Deserializer::parse(text).map_err(|error| source.syntax_error(&error))?;
         let raw = RawCluster::deserialize(toml).map_err(|error| source.schema_error(error))?;
@@ -50,30 +50,30 @@ let text = resolved.as_str();
 
 /// Reads a configuration file.
 pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
-        let cannot_read = |source| ConfigError::Read {
+    let cannot_read = |source| ConfigError::Read {
+        path: path.to_owned(),
+        source,
+    };
+    let mut bytes = Vec::new();
+    let file = fs::File::open(path).map_err(cannot_read)?;
+    // Read only one byte past the limit. That detects an oversized file, and terminates even if
+    // the path is an endless device such as `/dev/zero`.
+    file.take(limits::CONFIG_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)
+        .map_err(cannot_read)?;
+    if bytes.len() as u64 > limits::CONFIG_BYTES_MAX {
+        return Err(ConfigError::TooLarge {
             path: path.to_owned(),
-            source,
-        };
-        let mut bytes = Vec::new();
-        let file = fs::File::open(path).map_err(cannot_read)?;
-        // Read only one byte past the limit. That detects an oversized file, and terminates even if
-        // the path is an endless device such as `/dev/zero`.
-        file.take(limits::CONFIG_BYTES_MAX + 1)
-            .read_to_end(&mut bytes)
-            .map_err(cannot_read)?;
-        if bytes.len() as u64 > limits::CONFIG_BYTES_MAX {
-            return Err(ConfigError::TooLarge {
-                path: path.to_owned(),
-            });
-        }
-        let file_name = path.display().to_string();
-        let text = std::str::from_utf8(&bytes).map_err(|error| {
-            let end = error.valid_up_to();
-            let text = std::str::from_utf8(&bytes[..end]).unwrap_or_default();
-            let file_name = &file_name;
-            Source { file_name, text }.field_error("encoding", end..end, FieldError::NotUtf8)
-        })?;
-Ok(text.to_owned())
+        });
+    }
+    let file_name = path.display().to_string();
+    let text = std::str::from_utf8(&bytes).map_err(|error| {
+        let end = error.valid_up_to();
+        let text = std::str::from_utf8(&bytes[..end]).unwrap_or_default();
+        let file_name = &file_name;
+        Source { file_name, text }.field_error("encoding", end..end, FieldError::NotUtf8)
+    })?;
+    Ok(text.to_owned())
 }
 
 /// Tracks the line on which each name and address first appears, for reporting duplicates.

@@ -178,7 +178,7 @@ fn every_option_is_read() {
     let https = HttpsOptions {
         certificate: "https.pem".into(),
         key: "/keys/https".into(),
-..HttpsOptions::default()
+        ..HttpsOptions::default()
     };
     assert_eq!(config.https, Some(https));
     assert_eq!(config.auth.anonymous, Some(Some(Role::Reader)));

@@ -70,9 +70,12 @@ fn convert(field: &str, text: &str) -> Result<Option<u128>, String> {
         "days" => Duration::from_secs(24 * 60 * 60),
         _ => return Ok(None),
     };
-    let duration = parse_duration(text).map_err(|error| format!("expected a number or a duration: {error}"))?;
+    let duration =
+        parse_duration(text).map_err(|error| format!("expected a number or a duration: {error}"))?;
     if !duration.as_nanos().is_multiple_of(unit.as_nanos()) {
-        return Err(format!("{text:?} is not a whole number of {suffix}: round the value"));
+        return Err(format!(
+            "{text:?} is not a whole number of {suffix}: round the value"
+        ));
     }
     Ok(Some(duration.as_nanos() / unit.as_nanos()))
 }

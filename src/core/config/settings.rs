@@ -55,21 +55,33 @@ impl Settings {
         let source = Source { file_name, text };
         let mut table: Table = text.parse().map_err(|error| source.syntax_error(&error))?;
         for setting in overrides {
-            setting.apply(&mut table, node).map_err(|reason| ConfigError::Override {
-                origin: setting.source.clone(),
-                field: setting.key.clone(),
-                reason: reason.to_owned(),
-            })?;
+            setting
+                .apply(&mut table, node)
+                .map_err(|reason| ConfigError::Override {
+                    origin: setting.source.clone(),
+                    field: setting.key.clone(),
+                    reason: reason.to_owned(),
+                })?;
         }
-        let merged = if overrides.is_empty() { text.to_owned() } else { table.to_string() };
+        let merged = if overrides.is_empty() {
+            text.to_owned()
+        } else {
+            table.to_string()
+        };
         let config =
             ClusterConfig::parse(file_name, &merged).map_err(|error| attribute(error, &source, overrides))?;
         let entries = local_values(table, node).into_iter().map(|(key, value)| {
             let overriding = overrides.iter().rfind(|setting| is_within(&key, &setting.key));
-            let source = overriding.map_or(file_name, |setting| setting.source.as_str()).to_owned();
+            let source = overriding
+                .map_or(file_name, |setting| setting.source.as_str())
+                .to_owned();
             Setting { key, value, source }
         });
-        Ok(Self { config, text: merged, entries: entries.collect() })
+        Ok(Self {
+            config,
+            text: merged,
+            entries: entries.collect(),
+        })
     }
 }
 
@@ -122,21 +134,34 @@ fn local_region(file: &mut Table, node: Option<NodeId>) -> Option<&mut Table> {
 fn local_node(file: &mut Table, node: Option<NodeId>) -> Option<&mut Table> {
     let id = node?;
     let nodes = local_region(file, node)?.get_mut("node")?.as_array_mut()?;
-    nodes.iter_mut().find(|entry| has(entry, "id", id.as_str()))?.as_table_mut()
+    nodes
+        .iter_mut()
+        .find(|entry| has(entry, "id", id.as_str()))?
+        .as_table_mut()
 }
 
 /// Returns the element of `list` that has `name`, and creates the element if necessary.
 fn named_element<'a>(file: &'a mut Table, list: &str, name: &str) -> Option<&'a mut Table> {
-    let elements = file.entry(list).or_insert_with(|| Value::Array(Vec::new())).as_array_mut()?;
+    let elements = file
+        .entry(list)
+        .or_insert_with(|| Value::Array(Vec::new()))
+        .as_array_mut()?;
     if !elements.iter().any(|element| has(element, "name", name)) {
-        elements.push(Value::Table(Table::from_iter([("name".to_owned(), Value::from(name))])));
+        elements.push(Value::Table(Table::from_iter([(
+            "name".to_owned(),
+            Value::from(name),
+        )])));
     }
-    elements.iter_mut().find(|element| has(element, "name", name))?.as_table_mut()
+    elements
+        .iter_mut()
+        .find(|element| has(element, "name", name))?
+        .as_table_mut()
 }
 
 /// Returns whether `key` is `parent` or one of its descendants.
 fn is_within(key: &str, parent: &str) -> bool {
-    key.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    key.strip_prefix(parent)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// Replaces the line number in an error about the merged text, which the user never sees, with the
@@ -153,10 +178,16 @@ fn attribute(error: ConfigError, file: &Source<'_>, overrides: &[Setting]) -> Co
     let last = field.rsplit('.').next().unwrap_or_default();
     let is_related = |setting: &Setting| setting.key.split('.').any(|part| part == last);
     let has_related = overrides.iter().any(is_related);
-    let suspects = overrides.iter().filter(|setting| !has_related || is_related(setting));
+    let suspects = overrides
+        .iter()
+        .filter(|setting| !has_related || is_related(setting));
     let mut sources: Vec<&str> = suspects.map(|setting| setting.source.as_str()).collect();
     sources.dedup();
-    ConfigError::Override { origin: sources.join(", "), field: field.clone(), reason: reason.to_string() }
+    ConfigError::Override {
+        origin: sources.join(", "),
+        field: field.clone(),
+        reason: reason.to_string(),
+    }
 }
 
 /// Returns the keys and values that apply to `node`.
@@ -182,7 +213,9 @@ fn flatten(key: String, value: Value, values: &mut Vec<(String, String)>) {
         }
         Value::Array(elements) if NAMED_LISTS.contains(&key.as_str()) => {
             for mut element in elements {
-                if let Some(Value::String(name)) = element.as_table_mut().and_then(|table| table.remove("name")) {
+                if let Some(Value::String(name)) =
+                    element.as_table_mut().and_then(|table| table.remove("name"))
+                {
                     flatten(format!("{key}.{name}"), element, values);
                 }
             }
@@ -224,7 +257,11 @@ mod tests {
             ("storage.block_cache_bytes", "1GiB"),
             ("audit.keep_days", "48h"),
         ];
-        let Settings { config, text, entries } = parse(FILE, &overrides).unwrap();
+        let Settings {
+            config,
+            text,
+            entries,
+        } = parse(FILE, &overrides).unwrap();
         assert_eq!(config.http.drain.as_secs(), 7);
         assert_eq!(config.http.idle_timeout.as_secs(), 120);
         assert_eq!(config.storage.block_cache_bytes, 1 << 30);
@@ -238,7 +275,10 @@ mod tests {
             ("node.zone", "override 2"),
             ("backup.main.target", "override 3"),
         ] {
-            assert_eq!(entries.iter().find(|entry| entry.key == key).unwrap().source, source);
+            assert_eq!(
+                entries.iter().find(|entry| entry.key == key).unwrap().source,
+                source
+            );
         }
     }
 
@@ -248,8 +288,18 @@ mod tests {
             ("", "http.drain_ms", "1GiB", "override 1: http.drain_ms: "),
             ("", "http.drian_ms", "1", "override 1: http: unknown field"),
             ("", "audit.keep_days", "36h", "override 1: audit.keep_days: "),
-            ("", "backup.target", "/b", "override 1: backup.target: the key is incomplete"),
-            ("max_connections = 1", "http.drain_ms", "1", "file:6: http.max_connections: "),
+            (
+                "",
+                "backup.target",
+                "/b",
+                "override 1: backup.target: the key is incomplete",
+            ),
+            (
+                "max_connections = 1",
+                "http.drain_ms",
+                "1",
+                "file:6: http.max_connections: ",
+            ),
         ] {
             let error = parse(&format!("{FILE}{extra}"), &[("node.zone", "z"), (key, value)]).unwrap_err();
             assert!(error.to_string().starts_with(expected), "{error}");

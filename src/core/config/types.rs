@@ -11,8 +11,8 @@ use super::error::ConfigError;
 use super::host_port::HostPort;
 use super::link::{Direction, LinkShape};
 use super::options::{
-    AuditOptions, AuthOptions, ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, PlainHttp, ProxyOptions,
-    ReplicationOptions, StorageOptions,
+    AuditOptions, AuthOptions, ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, PlainHttp,
+    ProxyOptions, ReplicationOptions, StorageOptions,
 };
 use crate::config::destinations::{BackupConfig, SinkConfig};
 use crate::config::dns::DnsConfig;
@@ -167,12 +167,14 @@ impl ClusterConfig {
 
     /// Returns when the client ports accept plain HTTP.
     pub fn plain_http(&self) -> PlainHttp {
-        self.https.as_ref().map_or(PlainHttp::Always, |https| https.plain_http)
+        self.https
+            .as_ref()
+            .map_or(PlainHttp::Always, |https| https.plain_http)
     }
 
     fn url(&self, address: &HostPort) -> String {
         let is_tls_proxy = address.port() == 443 && !self.proxy.trusted.is_empty();
-        let scheme = if self.https.is_some() || is_tls_proxy {
+        let scheme = if self.plain_http() != PlainHttp::Always || is_tls_proxy {
             "https"
         } else {
             "http"

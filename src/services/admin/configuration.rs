@@ -17,8 +17,8 @@ pub struct ConfigurationView {
     pub next: Option<String>,
     /// Reason why the most recently read configuration was not applied.
     pub error: Option<String>,
-/// The settings that are given explicitly. Empty if their sources are unknown.
-pub settings: Vec<Setting>,
+    /// The settings that are given explicitly. Empty if their sources are unknown.
+    pub settings: Vec<Setting>,
 }
 
 /// Whether a reload also starts a new incarnation.
@@ -55,7 +55,7 @@ impl ConfigProvider for FixedConfiguration {
             since: self.since,
             next: None,
             error: None,
-settings: Vec::new(),
+            settings: Vec::new(),
         }
     }
 

@@ -41,13 +41,17 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
 ];
 
 fn describe(view: ConfigurationView) -> Configuration {
-let settings = view.settings.into_iter().map(|setting| ConfiguredSetting { key: setting.key, value: setting.value, source: setting.source });
+    let settings = view.settings.into_iter().map(|setting| ConfiguredSetting {
+        key: setting.key,
+        value: setting.value,
+        source: setting.source,
+    });
     Configuration {
         version: view.version,
         since: format_time(view.since),
         next: view.next,
         error: view.error,
-settings: settings.collect(),
+        settings: settings.collect(),
     }
 }
 

@@ -47,9 +47,14 @@ async fn show(context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (raw, current) = context.connection.client()?.configuration().await?;
     let mut text = text(&current);
     if !current.settings.is_empty() {
-        let rows = current.settings.into_iter().map(|setting| [setting.key, setting.value, setting.source]);
+        let rows = current
+            .settings
+            .into_iter()
+            .map(|setting| [setting.key, setting.value, setting.source]);
         let table = columns(["setting", "value", "source"], rows, "");
-        text.push_str(&format!("\n\n{table}\n\nAll other settings have their default values."));
+        text.push_str(&format!(
+            "\n\n{table}\n\nAll other settings have their default values."
+        ));
     }
     context.show(&raw, &text)?;
     Ok(CommandOutcome::from(current.error.is_none()))
@@ -60,9 +65,7 @@ async fn reload(new_incarnation: bool, context: &mut Context) -> Result<CommandO
     let (mut raw, mut current) = client.reload_configuration(new_incarnation).await?;
     let started = Instant::now();
     let mut poller = Poller::new(PollPace::Fast);
-    while current.next.is_some()
-        && started.elapsed() < TIMEOUT
-    {
+    while current.next.is_some() && started.elapsed() < TIMEOUT {
         poller.pause().await;
         (raw, current) = client.configuration().await?;
     }

@@ -36,16 +36,29 @@ pub(super) fn run(args: &CheckArgs, context: &mut Context) -> Result<CommandOutc
     if let Some(node) = location.node {
         settings.config.node(&node)?;
     }
-    for setting in settings.entries.iter().filter(|setting| setting.key.ends_with("_file")) {
+    for setting in settings
+        .entries
+        .iter()
+        .filter(|setting| setting.key.ends_with("_file"))
+    {
         let path = PathBuf::from(&setting.value);
         // Only a warning, because the file may be needed only on other machines.
         if path.is_absolute() && !setting.value.contains("{region}") && !path.exists() {
-            note(&format!("warning: {}: {} does not exist on this machine", setting.key, setting.value));
+            note(&format!(
+                "warning: {}: {} does not exist on this machine",
+                setting.key, setting.value
+            ));
         }
     }
     let report = json!({ "valid": true, "settings": settings.entries });
-    let rows = settings.entries.into_iter().map(|setting| [setting.key, setting.value, setting.source]);
+    let rows = settings
+        .entries
+        .into_iter()
+        .map(|setting| [setting.key, setting.value, setting.source]);
     let table = columns(["setting", "value", "source"], rows, "");
-    context.show(&report, &format!("{table}\n\n{} is valid", location.file.display()))?;
+    context.show(
+        &report,
+        &format!("{table}\n\n{} is valid", location.file.display()),
+    )?;
     Ok(CommandOutcome::Success)
 }

@@ -77,7 +77,7 @@ fn line(probe: HealthProbe, passes: bool, state: &dyn Display, reasons: &[String
 /// loopback.
 fn local_url(config: &ClusterConfig, node: &NodeId) -> Result<BaseUrl, ConfigError> {
     let (_, node) = config.node(node)?;
-Ok(BaseUrl::for_node(config, node, local_address(&node.http_listen)))
+    Ok(BaseUrl::for_node(config, node, local_address(&node.http_listen)))
 }
 
 #[cfg(test)]

@@ -30,10 +30,10 @@ pub(crate) struct SaveArgs {
 }
 
 pub(super) async fn run(args: &SaveArgs) -> Result<Summary, CliError> {
-let location = ConfigLocation::find(args.config.as_deref())?;
-let settings = location.load()?;
+    let location = ConfigLocation::find(args.config.as_deref())?;
+    let settings = location.load()?;
     let cluster = settings.config;
-let config = settings.text;
+    let config = settings.text;
     let mut table: Table = config.parse().map_err(invalid)?;
     let mut secrets = if args.file.exists() {
         RecoverySecrets::read(&args.file)?
@@ -49,10 +49,7 @@ let config = settings.text;
         return Err(outdated(&location.file));
     }
     let mut summary = Summary::default();
-    let certs = args
-        .certs
-        .clone()
-        .unwrap_or_else(|| location.certs());
+    let certs = args.certs.clone().unwrap_or_else(|| location.certs());
     add_certificate_directory(&mut secrets, &cluster, &certs, &mut summary)?;
     let opened = open_backups(&secrets, &cluster, &mut summary).await;
     let mut global = cluster.backups.iter().filter(|backup| backup.placement.is_none());

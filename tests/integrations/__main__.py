@@ -12,6 +12,7 @@ from cases import placement
 from cases import storage
 from cases.access_logs import access_logs
 from cases.clients import clients
+from cases.console_objects import console_objects
 from cases.dns_routing import dns
 from cases.feed import feed
 from cases.handlers import handlers
@@ -43,6 +44,7 @@ CASES = {
     "access-logs": access_logs,
     "console-demo": console.demo,
     "console-pages": console.pages,
+    "console-objects": console_objects,
     "console-security": console.security,
     "console-nodes": console.nodes,
     "console-routing": console.routing,

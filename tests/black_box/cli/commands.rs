@@ -219,3 +219,37 @@ async fn commands_set_ttls_and_drop_records_and_namespaces() {
     run("namespace delete shop --yes").expect(0);
     run("get shop k").expect(1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mistakes_are_explained_and_old_names_work() {
+    let cluster = Cluster::start_one_region().await;
+    let us = cluster.us().url();
+    let run = |line: &str| {
+        let arguments: Vec<&str> = line.split(' ').chain(["--endpoint", &us]).collect();
+        atoll(&arguments)
+    };
+    run("counter add shop visits --ttl-seconds 3600").expect(0);
+    for (line, status, expected) in [
+        ("get shop visits", 1, "`atoll counter get`"),
+        ("get shpo visits", 1, "did you mean shop?"),
+        ("counter get shpo visits", 0, "did you mean shop?"),
+        ("list shop", 0, "--type counter"),
+        ("namespace create blog", 2, "`atoll namespace put blog`"),
+        ("object cp ./cat.jpg photos/", 2, "`atoll object put"),
+        ("put shop k v --ttl 1500ms", 2, "multiple of 1s"),
+    ] {
+        let stderr = run(line).expect(status).stderr;
+        assert!(stderr.contains(expected), "{line}: {stderr}");
+        assert_eq!(stderr.starts_with("error: "), status != 0, "{line}: {stderr}");
+    }
+    for line in ["list shop --type counter", "keys shop --type counters"] {
+        assert_eq!(run(line).expect(0).stdout, "visits\n");
+    }
+    for line in [
+        "counter reset shop visits",
+        "set drop shop s",
+        "namespace drop shop --yes",
+    ] {
+        run(line).expect(0);
+    }
+}

@@ -59,7 +59,7 @@ class Console:
         dialog.wait_for_element_state("hidden")
 
     def copy_result(self):
-        text = self.page.locator("dialog textarea").input_value()
+        text = self.page.locator("dialog textarea").last.input_value()
         self.click("Close")
         return text
 
@@ -77,7 +77,9 @@ class Console:
         return Path(download.value.path()).read_bytes()
 
     def sign_in(self, key):
-        self.page.get_by_label("Access key").fill(key)
+        key_id, _, secret = key.partition(".")
+        self.page.get_by_label("Access key ID").fill(key_id)
+        self.page.get_by_label("Secret key").fill(secret)
         self.click("Sign in")
         self.shows("Sign out")
 
@@ -114,6 +116,19 @@ def start_dev(sandbox, tables="", hubs=None):
     return cluster.nodes[0], Console(sandbox, url)
 
 
+def start_with_keys(cluster):
+    """Restarts a cluster with authentication, and returns an admin's key."""
+    cluster.kill_all()
+    cluster.run("key", "init", "--dir", cluster.certificates)
+    for node in cluster.nodes:
+        cluster.start_node(node)
+    for node in cluster.nodes:
+        until(f"{node.name} is healthy", lambda: node.get("/health/region"))
+    url = cluster.nodes[0].url
+    created = cluster.run("key", "create", "root", "--role", "admin", "--auth-key", cluster.certificates / "auth.key", "--endpoint", url)
+    return re.search(r"\w+\.[\w-]{30,}", created)[0]
+
+
 @case
 def demo(sandbox):
     _, console = start_dev(sandbox)
@@ -124,6 +139,7 @@ def demo(sandbox):
     console.click("multipart.bin", "link")
     check(console.download() == data, "the download differs from the upload")
     console.click("Overview", "link")
+    console.shows(re.compile(r"Failure tolerance\s*2 regions"))
     console.click("Cut off ap-south")
     console.shows("Heal ap-south")
     console.click("Write the same key", "link")
@@ -239,15 +255,8 @@ def pages(sandbox):
 def security(sandbox):
     cluster = sandbox.cluster("production", regions=REGIONS)
     cluster.create_bucket("confidential")
-    cluster.kill_all()
-    cluster.run("key", "init", "--dir", cluster.certificates)
-    for node in cluster.nodes:
-        cluster.start_node(node)
-    for node in cluster.nodes:
-        until(f"{node.name} is healthy", lambda: node.get("/health/region"))
+    root = start_with_keys(cluster)
     url = cluster.nodes[0].url
-    created = cluster.run("key", "create", "root", "--role", "admin", "--auth-key", cluster.certificates / "auth.key", "--endpoint", url)
-    root = re.search(r"\w+\.[\w-]{30,}", created)[0]
     console = Console(sandbox, f"{url}/console")
     console.shows("Access key")
     console.audit("sign-in")
@@ -282,6 +291,8 @@ def security(sandbox):
     console.open("overview")
     console.shows("cannot reach ap-south")
     console.shows("No node responds")
+    console.shows(re.compile(r"Failure tolerance\s*1 region"))
+    console.shows("in 2 buckets")
     console.audit("outage")
     console.open("records", namespace="shop", key="k")
     console.submit("Write", console.region("eu-west"), value="still writable")
@@ -343,7 +354,7 @@ def placements(sandbox):
     for name, params, expected in (
         ("buckets", {}, re.compile(r"scans\s*eu")),
         ("records", {}, re.compile(r"patients\s*eu")),
-        ("overview", {}, "Converged"),
+        ("overview", {}, re.compile(r"Converged.*Failure tolerance1 region.*7 B in 1 bucket")),
         ("conflicts", {"placement": "eu"}, "No conflicts"),
         ("jobs", {"placement": "eu", "tab": "backups"}, "No backups"),
         ("placements", {}, "2 namespaces"),

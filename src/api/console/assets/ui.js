@@ -256,7 +256,7 @@ export function table(rows, columns, whenEmpty, heading = plainHeading) {
 
 // Actions
 
-export const notify = (element) => document.getElementById("notifications").appendChild(element);
+const notify = (element) => document.getElementById("notifications").appendChild(element);
 
 export function toast(tone, message) {
   const element = notify(

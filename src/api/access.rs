@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use atoll_auth::Session;
 use atoll_cluster::metadata::{KeyUsage, PolicyBudget, TooManyRequests};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
-use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
+use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, Policy, RequestContext};
 use atoll_core::model::security::{AccessKeyId, Grant, Principal, Resource, Role};
 use atoll_runtime::env::Clock as _;
 use atoll_runtime::wait::ChangeWaiter;
@@ -168,6 +169,17 @@ pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> Re
         permission: None,
         values: values.collect(),
     }
+}
+
+/// Rejects a new policy that some nodes of the cluster might not be able to parse.
+pub(crate) fn check_policy_level(security: &Security, policy: Option<&Policy>) -> Result<(), Problem> {
+    if policy.is_some_and(Policy::checks_signature) && security.residency.active_level() < FeatureLevel::V3 {
+        return Err(Problem::invalid(
+            "the condition keys s3:signatureversion and s3:authType require feature level 3: upgrade all \
+             nodes and run `atoll upgrade finalize`",
+        ));
+    }
+    Ok(())
 }
 
 /// Checks an administrative request against the policies of the caller's access key. Access to

@@ -174,6 +174,22 @@ impl ApiService {
         Arc::<EngineApi>::downgrade(&self.global)
     }
 
+    /// Starts a request in the API of its port.
+    fn call_port(&self, request: Request) -> ResponseFuture {
+        if request.extensions().get::<s3::S3Port>().is_some() {
+            return Box::pin(s3::handle(Arc::clone(&self.global.s3), request));
+        }
+        let problem = match self.call_http_port(request) {
+            Ok(pending) => return pending,
+            Err(problem) => problem,
+        };
+        // The body has not been read, so the connection cannot be reused.
+        let problem = problem
+            .with_header(header::CONNECTION, HeaderValue::from_static("close"))
+            .with_header(headers::ATOLL_REGION.clone(), self.global.region_header());
+        Box::pin(ready(Ok(problem.into_response())))
+    }
+
     /// Starts a request that arrived on the HTTP port.
     fn call_http_port(&self, mut request: Request) -> Result<ResponseFuture, Problem> {
         public_url::apply(&self.global.s3.settings.public_http_urls, &mut request);
@@ -217,17 +233,6 @@ impl Service<Request> for ApiService {
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        if request.extensions().get::<s3::S3Port>().is_some() {
-            return Box::pin(s3::handle(Arc::clone(&self.global.s3), request));
-        }
-        let problem = match self.call_http_port(request) {
-            Ok(pending) => return pending,
-            Err(problem) => problem,
-        };
-        // The body has not been read, so the connection cannot be reused.
-        let problem = problem
-            .with_header(header::CONNECTION, HeaderValue::from_static("close"))
-            .with_header(headers::ATOLL_REGION.clone(), self.global.region_header());
-        Box::pin(ready(Ok(problem.into_response())))
+        s3::request::ports::intercept(&self.global, request, |request| self.call_port(request))
     }
 }

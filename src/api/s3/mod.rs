@@ -10,8 +10,9 @@
 //!    service, so that every hook and operation has direct access to its `Call`.
 //! 2. `security::guard` rejects unsafe requests that s3s would accept.
 //! 3. `request::routing` forwards the request if another engine stores the bucket.
-//! 4. s3s verifies the signature with a secret from `security::auth`. If s3s cannot parse the
-//!    request in its signed form, `protocol::rewriting` dispatches an equivalent request.
+//! 4. s3s or `security::signature_v2` verifies the signature with a secret from `security::auth`. If
+//!    s3s cannot parse the request in its signed form, `protocol::rewriting` dispatches an
+//!    equivalent request.
 //! 5. `security::access` admits and authorizes the request.
 //! 6. `operations` calls a handler, which uses `Call::query` and `Call::write`.
 //! 7. `protocol::corrections` patches the response, and the audit and access logs record it.
@@ -101,6 +102,7 @@ use crate::s3::request::call::Call;
 use crate::s3::request::{consistency, gateway, retries, routing};
 use crate::s3::security::access::Access;
 use crate::s3::security::auth::SecretProvider;
+use crate::s3::security::signature::head_for_s3s;
 use crate::s3::security::{guard, sts};
 use crate::s3::state::S3Api;
 use crate::{ObservedRequest, RequestKind, traces};
@@ -284,14 +286,14 @@ fn service_builder(call: &Arc<Call>) -> S3ServiceBuilder {
 }
 
 async fn serve(call: &Arc<Call>) -> Response<Body> {
+    let head = match head_for_s3s(call).await {
+        Ok(head) => head,
+        Err(error) => return errors::response(error),
+    };
     let mut builder = service_builder(call);
     builder.set_route(RewriteRoute(Arc::clone(call)));
-    let mut head = call.head.clone();
     let is_form = forms::is_form(&call.head);
     let body = call.body.stream(&head.headers, is_form.then(|| Arc::clone(call)));
-    if let Some(time) = guard::signing_time(&head.headers) {
-        head.headers.insert(guard::DATE_HEADER, time);
-    }
     let request = Request::from_parts(head, body);
     match builder.build().call(request).await {
         // s3s reports every failure to read a form as a malformed request.

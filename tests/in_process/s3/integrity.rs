@@ -97,7 +97,7 @@ async fn no_digest_of_an_object_is_ignored() {
     let length = ("x-amz-decoded-content-length", "5");
     let twice = [HELLO_CRC32, WRONG_CRC32].map(|sum| ("x-amz-checksum-crc32", sum));
     let mixed_case = ("x-amz-trailer", "X-Amz-Checksum-Crc32");
-    let unknown = ("x-amz-trailer", "x-amz-checksum-sha512");
+    let unknown = ("x-amz-trailer", "x-amz-checksum-sha384");
     let mut accepted = Vec::new();
     for (headers, body, code) in [
         (
@@ -105,7 +105,7 @@ async fn no_digest_of_an_object_is_ignored() {
             "hello",
             "XAmzContentSHA256Mismatch",
         ),
-        (&[("x-amz-checksum-sha512", "AAAA")], "hello", "InvalidRequest"),
+        (&[("x-amz-checksum-sha384", "AAAA")], "hello", "InvalidRequest"),
         (&twice, "hello", "InvalidRequest"),
         (&[length], &chunks, "MalformedTrailerError"),
         (&[length, mixed_case], &chunks, "BadDigest"),

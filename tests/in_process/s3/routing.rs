@@ -131,7 +131,7 @@ async fn every_kind_of_request_reaches_a_tenants_bucket() {
     let forged = send_signed(us, (key.0, "wrong"), get, &[], (UNSIGNED, "")).await;
     assert_s3_error(&forged, 403, "SignatureDoesNotMatch");
     assert_eq!(forged.header("atoll-placement"), "");
-    us.s3("GET /photos%2Fclassified", &[("authorization", "AWS a:b")], "")
+    us.s3("GET /photos%2Fclassified", &[("authorization", "Basic a:b")], "")
         .await
         .expect(400);
     assert!(fixture.finish().await.contains("SignatureDoesNotMatch"));

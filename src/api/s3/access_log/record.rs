@@ -26,6 +26,7 @@ use crate::s3::protocol::errors::S3Error;
 use crate::s3::protocol::headers::{NAME_ENCODE_SET, header_text};
 use crate::s3::request::call::Call;
 use crate::s3::security::guard;
+use crate::s3::security::signature::SignatureKind;
 use crate::s3::state::S3Api;
 
 /// Characters to encode within quotes, in addition to all non-ASCII bytes.
@@ -136,9 +137,11 @@ impl Record<'_> {
     fn fields(&self, call: &Call) -> String {
         let head = &call.head;
         let header = |name: &str| head.headers.get(name).map_or(&[][..], |value| value.as_bytes());
-        let (signature, auth_type) = match guard::parameter(head, "X-Amz-Signature") {
-            Some(_) => ("SigV4", "QueryString"),
-            None if header("authorization").starts_with(b"AWS4-") => ("SigV4", "AuthHeader"),
+        let (signature, auth_type) = match SignatureKind::of(head) {
+            Some(SignatureKind::V2Header) => ("SigV2", "AuthHeader"),
+            Some(SignatureKind::V2Query) => ("SigV2", "QueryString"),
+            Some(SignatureKind::V4Header) => ("SigV4", "AuthHeader"),
+            Some(SignatureKind::V4Query) => ("SigV4", "QueryString"),
             None => ("-", "-"),
         };
         let requester = self

@@ -114,6 +114,7 @@ impl Call {
     /// Returns the tenant of the access key in a presigned URL, without verifying the signature.
     pub(in crate::s3) fn claimed_tenant(&self) -> Option<Tenant> {
         let key = guard::parameter(&self.head, "X-Amz-Credential")
+            .or_else(|| guard::parameter(&self.head, "AWSAccessKeyId"))
             .and_then(|credential| AccessKeyId::resolve(credential.split('/').next()?));
         let (_, tenant) = self.api.access.name_of(key?)?;
         tenant

@@ -158,6 +158,10 @@ pub(in crate::s3) async fn set_lifecycle(
     let mut ids = Vec::new();
     for (index, rule) in configuration.rules.iter_mut().enumerate() {
         lifecycle::parse_rule(rule.clone())?;
+        if rule.prefix.is_none() {
+            // Nodes of version 1.0 ignore a document that has a rule without a filter.
+            rule.filter.get_or_insert_default();
+        }
         let id = rule.id.get_or_insert_with(|| format!("rule-{index}")).clone();
         if ids.contains(&id) {
             let detail = format!("rule ID must be unique: found the same ID for more than one rule: {id}");

@@ -52,17 +52,12 @@ pub(in crate::s3) fn expiration_header(
     Some(format!("expiry-date=\"{date}\", rule-id=\"{id}\""))
 }
 
-/// Rejects incomplete or ambiguous rules. For example, a rule without a filter would apply to all
+/// Rejects incomplete or ambiguous rules. As in MinIO, a rule without a filter applies to all
 /// objects.
 fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
     let is_known = [ExpirationStatus::ENABLED, ExpirationStatus::DISABLED].contains(&rule.status.as_str());
     if !is_known {
         return Err(malformed_xml("the status of a rule must be Enabled or Disabled"));
-    }
-    if rule.filter.is_none() && rule.prefix.is_none() {
-        return Err(malformed_xml(
-            "a rule must have a Filter; use an empty Filter to match all objects",
-        ));
     }
     if let Some(filter) = &rule.filter
         && filter.and.is_some()

@@ -17,9 +17,10 @@ use atoll_core::model::objects::bucket::{
 };
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::BucketSummary;
-use atoll_core::model::security::Principal;
 use atoll_core::model::security::policy::{self, Permission, RequestContext};
+use atoll_core::model::security::{Principal, Resource, Role};
 use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::Admission;
 use atoll_runtime::env::Clock as _;
 use s3s::dto::{
     Bucket as ListedBucket, BucketVersioningStatus, CreateBucketConfiguration, CreateBucketInput,
@@ -29,12 +30,14 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Response};
 
+use crate::access::Caller;
 use crate::s3::buckets::locations::{self, LOCATION_DEFAULT};
 use crate::s3::objects::lock;
 use crate::s3::protocol::errors::{S3Error, S3Result, error, not_implemented};
 use crate::s3::request::call::{Authorized, Call, OpenBucket, time};
 use crate::s3::request::consistency::ConsistencySettings;
 use crate::s3::security::acl::{self, owner};
+use crate::s3::security::guard;
 
 /// Maximum length of a location constraint. Allows any region name and still fits in a header.
 const LOCATION_BYTES_MAX: usize = 255;
@@ -55,7 +58,34 @@ fn name_taken() -> S3Error {
     error(S3ErrorCode::BucketAlreadyExists, detail)
 }
 
+fn already_owned() -> S3Error {
+    let detail = "the bucket that you tried to create already exists, and you own it";
+    error(S3ErrorCode::BucketAlreadyOwnedByYou, detail)
+}
+
 impl Call {
+    /// Fails with `BucketAlreadyOwnedByYou` if a denied `CreateBucket` names an existing bucket in
+    /// which the caller has the writer role. rclone sends that request before an upload, and stops
+    /// on `AccessDenied`.
+    pub(in crate::s3) async fn check_probe(
+        &self,
+        name: &Namespace,
+        caller: &Caller,
+        admission: &Admission,
+    ) -> S3Result {
+        let is_plain = guard::check_subresource("CreateBucket", &self.head).is_ok();
+        if !is_plain || !caller.grant.allows(Role::Writer, Resource::Namespace(name)) {
+            return Ok(());
+        }
+        if self.api.namespaces.read(name, |config| config.bucket.is_none()) {
+            Box::pin(self.pull_bucket(name, admission)).await?;
+        }
+        match self.existing_bucket(name.clone()).await {
+            Some(_) => Err(already_owned()),
+            None => Ok(()),
+        }
+    }
+
     fn bucket_request(
         &self,
         bucket: &Namespace,
@@ -239,19 +269,15 @@ pub(in crate::s3) async fn create(
                 bucket.has_object_lock() || consistency.differ_from(&api.namespaces.get(&name));
             // The conflicting bucket may not have reached this region yet.
             let existing = call.existing_bucket(name).await.ok_or(conflict)?;
-            if existing.owner != bucket.owner {
-                return Err(name_taken());
-            }
             let acl = bucket.documents.get(ACL);
             if acl.is_some() && acl != existing.documents.get(ACL) {
                 let detail = "the bucket already exists with a different ACL: use PutBucketAcl to change it";
                 return Err(error(S3ErrorCode::BucketAlreadyExists, detail));
             }
-            // In us-east-1, S3 lets the owner re-create a bucket without an error. Tools rely on
-            // this. A success must not suggest that a setting was applied.
+            // In us-east-1, S3 lets any user of the account re-create a bucket without an error.
+            // Tools rely on this. A success must not suggest that a setting was applied.
             if location.is_some() || has_new_settings || existing.documents.contains_key(LOCATION) {
-                let detail = "the bucket that you tried to create already exists, and you own it";
-                return Err(error(S3ErrorCode::BucketAlreadyOwnedByYou, detail));
+                return Err(already_owned());
             }
         }
         Err(failed) => return Err(S3Error::from(failed)),

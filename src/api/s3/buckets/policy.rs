@@ -6,6 +6,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::dto::{GetBucketPolicyOutput, GetBucketPolicyStatusOutput, PolicyStatus};
 use s3s::{S3ErrorCode, S3Response};
 
+use crate::access;
 use crate::credentials;
 use crate::s3::buckets::documents::Document;
 use crate::s3::protocol::errors::{S3Result, error};
@@ -39,6 +40,7 @@ pub(in crate::s3) async fn set_policy<T: Default>(call: &Call, policy: String) -
         let detail = "invalid bucket policy: a principal is not an access key ID: see `atoll key list`";
         return Err(error(S3ErrorCode::MalformedPolicy, detail));
     }
+    access::check_policy_level(&call.api.security, Some(&parsed_policy))?;
     if parsed_policy.is_public()
         && bucket
             .settings

@@ -8,9 +8,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::{CrcAlgorithm, checksum_combine};
 use data_encoding::HEXLOWER;
-use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
+use s3s::crypto::{Checksum as _, Md5};
 
 use crate::s3::protocol::checksums::{Algorithm, COMPOSITE, stored};
+use crate::s3::protocol::hashing::Hasher;
 
 /// Returns a multipart entity tag: the MD5 of the part MD5s, followed by the part count. Returns
 /// `None` if a part's entity tag is not an MD5.
@@ -48,7 +49,7 @@ pub(in crate::s3) fn checksum(
         Algorithm::Crc32 => (CrcAlgorithm::Crc32IsoHdlc, 4),
         Algorithm::Crc32c => (CrcAlgorithm::Crc32Iscsi, 4),
         Algorithm::Crc64Nvme => (CrcAlgorithm::Crc64Nvme, 8),
-        Algorithm::Sha1 | Algorithm::Sha256 => return None,
+        _ => return None,
     };
     let number = |sum: &[u8]| {
         sum.iter()
@@ -64,13 +65,9 @@ pub(in crate::s3) fn checksum(
 
 /// Returns the checksum of `bytes` in base64.
 pub(in crate::s3) fn checksum_base64(algorithm: Algorithm, bytes: &[u8]) -> String {
-    match algorithm {
-        Algorithm::Crc32 => STANDARD.encode(Crc32::checksum(bytes)),
-        Algorithm::Crc32c => STANDARD.encode(Crc32c::checksum(bytes)),
-        Algorithm::Crc64Nvme => STANDARD.encode(Crc64Nvme::checksum(bytes)),
-        Algorithm::Sha1 => STANDARD.encode(Sha1::checksum(bytes)),
-        Algorithm::Sha256 => STANDARD.encode(Sha256::checksum(bytes)),
-    }
+    let mut hasher = Hasher::new(algorithm);
+    hasher.update(bytes);
+    hasher.into_base64()
 }
 
 #[cfg(test)]

@@ -53,10 +53,7 @@ fn part_bytes_min() -> u64 {
 fn select_parts(
     requested: &[CompletedPart],
     parts: &[UploadPartView],
-    upload: &ObjectVersion,
 ) -> Result<Vec<Arc<ObjectVersion>>, S3Error> {
-    // A composite checksum requires the request to list every part's checksum.
-    let needed = checksums::stored(&upload.checksums).filter(|(.., kind)| *kind == COMPOSITE);
     let mut selected: Vec<Arc<ObjectVersion>> = Vec::with_capacity(requested.len());
     let mut last = 0;
     for part in requested {
@@ -69,15 +66,6 @@ fn select_parts(
             return Err(error(S3ErrorCode::InvalidPartOrder, detail));
         }
         last = number;
-        if let Some((algorithm, ..)) = needed
-            && algorithm.supplied_for_part(part).is_none()
-        {
-            let detail = format!(
-                "the upload was created using a {} checksum: the complete request must include the checksum for each part, and it was missing for part {number}",
-                algorithm.name()
-            );
-            return Err(invalid_request(detail));
-        }
         let found = parts
             .binary_search_by_key(&number, |part| part.number)
             .ok()
@@ -101,6 +89,23 @@ fn select_parts(
     Ok(selected)
 }
 
+/// Checks that the request lists the checksum of every part if the upload has a composite checksum.
+fn require_part_checksums(upload: &ObjectVersion, requested: &[CompletedPart]) -> Result<(), S3Error> {
+    if let Some((algorithm, _, COMPOSITE)) = checksums::stored(&upload.checksums)
+        && let Some(part) = requested
+            .iter()
+            .find(|part| algorithm.supplied_for_part(part).is_none())
+    {
+        return Err(invalid_request(format!(
+            "the upload was created using a {} checksum: the complete request must include the checksum \
+             for each part, and it was missing for part {}",
+            algorithm.name(),
+            part.part_number.unwrap_or_default()
+        )));
+    }
+    Ok(())
+}
+
 /// Returns whether an uploaded part matches the entity tag and checksums in the request.
 fn part_matches(requested: &CompletedPart, part: &ObjectVersion) -> bool {
     let has_checksum = |algorithm: Algorithm| {
@@ -117,25 +122,21 @@ fn part_matches(requested: &CompletedPart, part: &ObjectVersion) -> bool {
 
 /// Compares the checksums and the checksum type in the request with those of the finished object.
 /// A composite checksum may be sent with or without its `-N` suffix.
-fn check_checksums(
-    input: &CompleteMultipartUploadInput,
-    computed: &[(String, String)],
-) -> Result<(), S3Error> {
-    let checksum_type = input.checksum_type.as_ref().map(|kind| kind.as_str().to_owned());
-    for (name, supplied) in [
-        (Algorithm::Crc32.name(), &input.checksum_crc32),
-        (Algorithm::Crc32c.name(), &input.checksum_crc32c),
-        (Algorithm::Crc64Nvme.name(), &input.checksum_crc64nvme),
-        (Algorithm::Sha1.name(), &input.checksum_sha1),
-        (Algorithm::Sha256.name(), &input.checksum_sha256),
-        (checksums::TYPE, &checksum_type),
-    ] {
-        let Some(supplied) = supplied else { continue };
-        let is_match =
-            |value: &String| value == supplied || value.split('-').next() == Some(supplied.as_str());
+fn check_checksums(call: &Call, computed: &[(String, String)]) -> Result<(), S3Error> {
+    for name in Algorithm::ALL
+        .map(Algorithm::name)
+        .into_iter()
+        .chain([checksums::TYPE])
+    {
+        let supplied = call.head.headers.get(format!("x-amz-checksum-{name}"));
+        let Some(supplied) = supplied.filter(|supplied| !supplied.is_empty()) else {
+            continue;
+        };
+        let supplied = supplied.to_str().unwrap_or_default();
+        let is_match = |value: &str| value == supplied || value.split('-').next() == Some(supplied);
         if !computed
             .iter()
-            .any(|(known, value)| known == name && is_match(value))
+            .any(|(known, value)| known == name && is_match(value.as_str()))
         {
             let detail = format!("x-amz-checksum-{name} does not match the uploaded parts");
             return Err(error(S3ErrorCode::BadDigest, detail));
@@ -144,8 +145,7 @@ fn check_checksums(
     Ok(())
 }
 
-/// Builds the metadata of the completed object, and checks it against the size and checksums in the
-/// request.
+/// Builds the metadata of the completed object, and checks it against the size in the request.
 fn build_version(
     upload: &ObjectVersion,
     selected: &[Arc<ObjectVersion>],
@@ -175,7 +175,6 @@ fn build_version(
         Some(sums)
     });
     let sum = sum.unwrap_or_default();
-    check_checksums(input, &sum)?;
     let etags = selected.iter().map(|part| part.etag.as_str());
     Ok(ObjectVersion {
         size,
@@ -246,7 +245,7 @@ pub(in crate::s3) async fn complete(
     let condition = conditions.for_write(call, (&target, &key), None).await?;
     let protection = Protection::unlock_parts(call, &bucket, &initiated.object, &mut parts).await?;
     check_key_for_checksums(call, &protection, &initiated.object, &requested)?;
-    let selected = match select_parts(&requested, &parts, &initiated.object) {
+    let selected = match select_parts(&requested, &parts) {
         // The initiating region accepts new parts until it receives the home region's completion.
         Err(err) if initiated.object.etag == HOME_ONLY_ETAG => {
             bucket.region = call.api.namespaces.get(&bucket.name).home_region;
@@ -257,6 +256,8 @@ pub(in crate::s3) async fn complete(
         selected => selected?,
     };
     let mut version = build_version(&initiated.object, &selected, &input)?;
+    check_checksums(call, &version.checksums)?;
+    require_part_checksums(&initiated.object, &requested)?;
     let destination = call.destination(&bucket, &key);
     let admission = &call.authorized().admission;
     let stored = call.api.objects.join(&destination, &selected, admission).await?;
@@ -499,7 +500,7 @@ async fn replay_completion(
     };
     let protection = Protection::unlock(call, bucket, &current.version, Purpose::Parts).await?;
     protection.reveal(&mut current.version)?;
-    check_checksums(&input, &current.version.checksums)?;
+    check_checksums(call, &current.version.checksums)?;
     // The original completion may have run in another region without being acknowledged, and this
     // region may be missing the data.
     let parts = [Arc::clone(&current.version)];
@@ -568,7 +569,7 @@ mod tests {
                     ..CompletedPart::default()
                 })
                 .collect();
-            let found = select_parts(&requested, &parts, &ObjectVersion::default())
+            let found = select_parts(&requested, &parts)
                 .map_or_else(|error| error.code().as_str().to_owned(), |_| String::new());
             assert_eq!(found, code, "{requested:?}");
         }

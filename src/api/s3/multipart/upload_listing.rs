@@ -2,11 +2,12 @@
 
 use atoll_core::model::objects::bucket::ObjectListingKind;
 use atoll_core::model::results::{ListedObject, UploadPartView};
-use s3s::S3Response;
+use futures_util::future::try_join_all;
 use s3s::dto::{
     ChecksumAlgorithm, CommonPrefix, ETag, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
-    ListPartsInput, ListPartsOutput, MultipartUpload, Part,
+    ListPartsInput, ListPartsOutput, MultipartUpload, Owner, Part,
 };
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::s3::multipart::uploads::{NO_PART, PartSelection, open, upload_bucket};
 use crate::s3::objects::encryption::Protection;
@@ -14,16 +15,41 @@ use crate::s3::objects::listing::{self, NameEncoder, PageParams, cursor_after};
 use crate::s3::protocol::checksums;
 use crate::s3::protocol::errors::S3Result;
 use crate::s3::request::call::{Call, OpenBucket, key, time};
-use crate::s3::security::acl::owner;
+use crate::s3::security::acl::{owner, upload_owner};
 
-/// Builds the `Initiator` element from the bucket's owner. Uploads do not record who created them,
+/// Number of uploads whose owners a listing reads concurrently. Bounds the listing's memory use.
+const OWNER_READS_MAX: usize = 64;
+
+/// Builds the `Initiator` element from the upload's owner. Uploads do not record who created them,
 /// but some SDKs fail if the element is missing.
-fn initiator(bucket: &OpenBucket) -> Initiator {
-    let owner = owner(&bucket.settings.owner);
+fn initiator(owner: Owner) -> Initiator {
     Initiator {
         display_name: owner.display_name,
         id: owner.id,
     }
+}
+
+/// Sets the owner of a listed upload. Only with ACLs can it differ from the bucket's owner.
+async fn set_owner(call: &Call, bucket: &OpenBucket, name: &str, upload: &mut MultipartUpload) -> S3Result {
+    let mut found = owner(&bucket.settings.owner);
+    if bucket.settings.acls_enabled() {
+        let key = key(name)?;
+        let id = upload.upload_id.as_deref().unwrap_or_default();
+        let selection = PartSelection {
+            after: 0,
+            limit: 1,
+            part_with_data: NO_PART,
+        };
+        match Box::pin(open(call, bucket, &key, id, selection)).await {
+            Ok((head, _)) => found = upload_owner(&bucket.settings, &head.object),
+            // The upload has ended since it was listed.
+            Err(err) if *err.code() == S3ErrorCode::NoSuchUpload => {}
+            Err(err) => return Err(err),
+        }
+    }
+    upload.initiator = Some(initiator(found.clone()));
+    upload.owner = Some(found);
+    Ok(())
 }
 
 pub(in crate::s3) async fn uploads(
@@ -57,21 +83,29 @@ pub(in crate::s3) async fn uploads(
             ListedObject::Upload {
                 initiated: Some(head),
                 class,
-            } => uploads.push(MultipartUpload {
-                initiated: Some(time(head.hlc.wall())),
-                initiator: Some(initiator(&bucket)),
-                key: name,
-                owner: Some(owner(&bucket.settings.owner)),
-                storage_class: Some(class.to_string().into()),
-                upload_id: entry.position.id,
-                ..MultipartUpload::default()
-            }),
+            } => {
+                let upload = MultipartUpload {
+                    initiated: Some(time(head.hlc.wall())),
+                    key: name,
+                    storage_class: Some(class.to_string().into()),
+                    upload_id: entry.position.id,
+                    ..MultipartUpload::default()
+                };
+                uploads.push((entry.position.name, upload));
+            }
             ListedObject::Upload { initiated: None, .. } | ListedObject::Version { .. } => {}
         }
     }
+    for batch in uploads.chunks_mut(OWNER_READS_MAX) {
+        let mut reads = Vec::new();
+        for (name, upload) in batch {
+            reads.push(set_owner(call, &bucket, name.as_str(), upload));
+        }
+        try_join_all(reads).await?;
+    }
     Ok(S3Response::new(ListMultipartUploadsOutput {
         common_prefixes: Some(prefixes),
-        uploads: Some(uploads),
+        uploads: Some(uploads.into_iter().map(|(_, upload)| upload).collect()),
         delimiter: encoder.encode_optional(input.delimiter.as_deref()),
         encoding_type: encoder.encoding(),
         is_truncated: Some(next.is_some()),
@@ -105,6 +139,7 @@ pub(in crate::s3) async fn parts(
     };
     let (head, mut view) = open(call, &bucket, &key, &input.upload_id, selection).await?;
     Protection::unlock_parts(call, &bucket, &head.object, &mut view.parts).await?;
+    let owner = upload_owner(&bucket.settings, &head.object);
     let checksum = checksums::stored(&head.object.checksums);
     Ok(S3Response::new(ListPartsOutput {
         checksum_algorithm: checksum
@@ -114,9 +149,9 @@ pub(in crate::s3) async fn parts(
         next_part_number_marker: view.next.and_then(|next| i32::try_from(next).ok()),
         part_number_marker: i32::try_from(after).ok(),
         parts: Some(view.parts.iter().map(part).collect()),
-        initiator: Some(initiator(&bucket)),
+        initiator: Some(initiator(owner.clone())),
         max_parts: i32::try_from(limit).ok(),
-        owner: Some(owner(&bucket.settings.owner)),
+        owner: Some(owner),
         storage_class: Some(head.object.storage().class.to_string().into()),
         bucket: Some(input.bucket),
         key: Some(input.key),

@@ -150,7 +150,10 @@ fn checksum_settings(input: &CreateMultipartUploadInput) -> Result<(Algorithm, &
     let chosen = Algorithm::from_request(input.checksum_algorithm.as_ref())?;
     let algorithm = chosen.unwrap_or(Algorithm::Crc64Nvme);
     let can_be_composite = algorithm != Algorithm::Crc64Nvme;
-    let can_be_full_object = !matches!(algorithm, Algorithm::Sha1 | Algorithm::Sha256);
+    let can_be_full_object = matches!(
+        algorithm,
+        Algorithm::Crc32 | Algorithm::Crc32c | Algorithm::Crc64Nvme
+    );
     let kind = match input.checksum_type.as_ref().map(|kind| kind.as_str()) {
         None if can_be_composite => COMPOSITE,
         Some(COMPOSITE) if can_be_composite => COMPOSITE,

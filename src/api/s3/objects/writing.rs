@@ -30,6 +30,7 @@ use crate::s3::request::call::{Call, OpenBucket, key, precondition_failed, versi
 use crate::s3::request::retries::recover_delete;
 use crate::s3::security::acl;
 use crate::s3::security::permissions::AccessAttempt;
+use crate::s3::security::signature::has_v4_header;
 
 /// Header that makes a delete conditional on the exact modification time.
 const MODIFIED_HEADER: &str = "x-amz-if-match-last-modified-time";
@@ -56,8 +57,8 @@ pub(in crate::s3) async fn store<T>(
     request: &S3Request<T>,
 ) -> Result<(Stored, BodyDigests, Algorithm), S3Error> {
     let mut expected = ExpectedDigests::from_headers(&request.headers)?;
-    // s3s verifies the payload hash only together with a signature.
-    if !call.head.headers.contains_key(header::AUTHORIZATION) {
+    // s3s verifies the payload hash only together with a Version 4 signature.
+    if !has_v4_header(&call.head.headers) {
         expected = expected.with_payload_hash(&call.head.headers);
     }
     let chosen = upload
@@ -88,12 +89,12 @@ pub(in crate::s3) async fn store<T>(
             .unwrap_or_else(|| body_signature_error(&request.headers)),
     })?;
     check_length(&request.headers, upload.length, stored.size)?;
-    let mut digests = sums.finish();
+    let digests = sums.finish();
     let trailers = request.trailing_headers.as_ref();
     let trailers = trailers.or_else(|| request.extensions.get::<TrailingHeaders>());
     let trailers = trailers.and_then(|trailers| trailers.read(HeaderMap::clone));
     let trailers = trailers.or_else(|| call.body.take_trailers());
-    expected.check(&mut digests, trailers.as_ref())?;
+    expected.check(&digests, trailers.as_ref())?;
     Ok((stored, digests, chosen))
 }
 

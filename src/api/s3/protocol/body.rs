@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use atoll_core::model::limits;
 use atoll_runtime::admission::{Admission, Scratch};
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use crate::s3::protocol::chunked::{Framing, Reframer};
 use crate::s3::protocol::errors::{self, S3Error};
 use crate::s3::protocol::forms;
 use crate::s3::request::call::Call;
+use crate::s3::security::signature::has_v4_header;
 
 /// Bytes of a buffered body to decode at a time. Keeps the list of decoded chunks short, even if the
 /// client sends tiny chunks.
@@ -32,8 +33,8 @@ const PIECE_BYTES: usize = limits::S3_FORM_FIELDS_BYTES_MAX / 8;
 fn framing_of(headers: &HeaderMap) -> Option<Framing> {
     let hash = headers.get("x-amz-content-sha256").map(HeaderValue::as_bytes);
     let is_framed = hash.is_some_and(|hash| hash.starts_with(b"STREAMING-"));
-    // s3s decodes the framing only for requests that are signed in the headers.
-    if !headers.contains_key(header::AUTHORIZATION) {
+    // s3s decodes the framing only for requests that have a Version 4 signature in the headers.
+    if !has_v4_header(headers) {
         let is_framed = is_framed || headers.contains_key("x-amz-decoded-content-length");
         return is_framed.then_some(Framing::Removed);
     }
@@ -375,7 +376,7 @@ mod tests {
         let body = axum::body::Body::from(socket_buffer.clone());
         let body = SharedBody::new(RequestBody::new(body, Duration::from_secs(60)));
         let mut headers = HeaderMap::new();
-        headers.insert(header::AUTHORIZATION, "AWS4-HMAC-SHA256".parse().unwrap());
+        headers.insert("authorization", "AWS4-HMAC-SHA256 Credential=a".parse().unwrap());
         let hash = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD".parse().unwrap();
         headers.insert("x-amz-content-sha256", hash);
         let buffered: Vec<_> = body.stream(&headers, None).take(2).collect().await;

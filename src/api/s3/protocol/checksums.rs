@@ -5,17 +5,20 @@
 //! `type`. As in S3, objects uploaded without a checksum get a CRC64NVME, which is cheap to
 //! compute.
 
+use std::collections::BTreeMap;
+
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
 use s3s::S3ErrorCode;
-use s3s::checksum::ChecksumHasher;
-use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
+use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{Checksum, ChecksumAlgorithm, CompletedPart};
 
 use crate::s3::protocol::errors::{S3Error, custom_error, error, invalid_request, payload_hash_mismatch};
+use crate::s3::protocol::hashing::Hasher;
 use crate::s3::protocol::headers::header_text;
+use crate::s3::protocol::tagged_checksums::{tag, untag};
 
 /// Key under which an object's checksum metadata stores the checksum type.
 pub(in crate::s3) const TYPE: &str = "type";
@@ -35,22 +38,32 @@ const HEADER: &str = "x-amz-checksum-";
 pub(in crate::s3) const HASH_HEADER: &str = "x-amz-content-sha256";
 
 /// A checksum algorithm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::s3) enum Algorithm {
     Crc32,
     Crc32c,
     Crc64Nvme,
     Sha1,
     Sha256,
+    Md5,
+    Sha512,
+    XxHash64,
+    XxHash3,
+    XxHash128,
 }
 
 impl Algorithm {
-    pub(in crate::s3) const ALL: [Self; 5] = [
+    pub(in crate::s3) const ALL: [Self; 10] = [
         Self::Crc32,
         Self::Crc32c,
         Self::Crc64Nvme,
         Self::Sha1,
         Self::Sha256,
+        Self::Md5,
+        Self::Sha512,
+        Self::XxHash64,
+        Self::XxHash3,
+        Self::XxHash128,
     ];
 
     /// Returns the name used in headers and object metadata.
@@ -61,6 +74,11 @@ impl Algorithm {
             Self::Crc64Nvme => "crc64nvme",
             Self::Sha1 => "sha1",
             Self::Sha256 => "sha256",
+            Self::Md5 => "md5",
+            Self::Sha512 => "sha512",
+            Self::XxHash64 => "xxhash64",
+            Self::XxHash3 => "xxhash3",
+            Self::XxHash128 => "xxhash128",
         }
     }
 
@@ -86,8 +104,11 @@ impl Algorithm {
             Self::Crc32 => &part.checksum_crc32,
             Self::Crc32c => &part.checksum_crc32c,
             Self::Crc64Nvme => &part.checksum_crc64nvme,
-            Self::Sha1 => &part.checksum_sha1,
             Self::Sha256 => &part.checksum_sha256,
+            _ => {
+                let (algorithm, sum) = untag(part.checksum_sha1.as_deref()?);
+                return (algorithm == self && !sum.is_empty()).then_some(sum);
+            }
         };
         supplied.as_deref().filter(|supplied| !supplied.is_empty())
     }
@@ -96,20 +117,24 @@ impl Algorithm {
     fn digest_len(self) -> usize {
         match self {
             Self::Crc32 | Self::Crc32c => 4,
-            Self::Crc64Nvme => 8,
+            Self::Crc64Nvme | Self::XxHash64 | Self::XxHash3 => 8,
+            Self::Md5 | Self::XxHash128 => 16,
             Self::Sha1 => 20,
             Self::Sha256 => 32,
+            Self::Sha512 => 64,
         }
     }
 
-    /// Returns this algorithm's field in an s3s `Checksum`.
-    fn field_mut(self, sums: &mut Checksum) -> &mut Option<String> {
+    /// Sets this algorithm's field in an s3s `Checksum`.
+    fn set_field(self, sums: &mut Checksum, sum: &str) {
+        let value = Some(sum.to_owned());
         match self {
-            Self::Crc32 => &mut sums.checksum_crc32,
-            Self::Crc32c => &mut sums.checksum_crc32c,
-            Self::Crc64Nvme => &mut sums.checksum_crc64nvme,
-            Self::Sha1 => &mut sums.checksum_sha1,
-            Self::Sha256 => &mut sums.checksum_sha256,
+            Self::Crc32 => sums.checksum_crc32 = value,
+            Self::Crc32c => sums.checksum_crc32c = value,
+            Self::Crc64Nvme => sums.checksum_crc64nvme = value,
+            Self::Sha1 => sums.checksum_sha1 = value,
+            Self::Sha256 => sums.checksum_sha256 = value,
+            _ => sums.checksum_sha1 = Some(tag(self, sum)),
         }
     }
 }
@@ -162,8 +187,8 @@ impl ExpectedDigests {
     /// 400 if a checksum is invalid or unsupported, or if the request has more than one checksum.
     pub(in crate::s3) fn from_headers(headers: &HeaderMap) -> Result<Self, S3Error> {
         let mut supplied = Vec::new();
-        for algorithm in Algorithm::ALL {
-            if let Some(value) = headers.get(format!("{HEADER}{}", algorithm.name())) {
+        for (name, value) in headers {
+            if let Some(algorithm) = name.as_str().strip_prefix(HEADER).and_then(Algorithm::parse) {
                 supplied.push((algorithm, Some(validate(algorithm, value)?)));
             }
         }
@@ -209,14 +234,13 @@ impl ExpectedDigests {
     /// 400 on a mismatch, or if a checksum trailer is missing or undeclared.
     pub(in crate::s3) fn check(
         &self,
-        sums: &mut BodyDigests,
+        sums: &BodyDigests,
         trailers: Option<&HeaderMap>,
     ) -> Result<(), S3Error> {
         if let Some(expected) = &self.payload_hash {
             let computed = sums
                 .checksums
-                .checksum_sha256
-                .as_ref()
+                .get(&Algorithm::Sha256)
                 .and_then(|sum| STANDARD.decode(sum).ok());
             if computed.is_none_or(|computed| HEXLOWER.encode(&computed) != *expected) {
                 return Err(payload_hash_mismatch());
@@ -256,7 +280,7 @@ impl ExpectedDigests {
                 validate(*algorithm, value.ok_or_else(missing)?)?
             }
         };
-        if algorithm.field_mut(&mut sums.checksums).as_ref() == Some(&supplied) {
+        if sums.checksums.get(algorithm) == Some(&supplied) {
             return Ok(());
         }
         let name = name.to_uppercase();
@@ -269,9 +293,8 @@ impl ExpectedDigests {
 /// otherwise go unverified.
 fn supported(name: &str) -> Result<Algorithm, S3Error> {
     Algorithm::parse(name).ok_or_else(|| {
-        let detail = format!(
-            "the checksum algorithm {name} is not supported: use CRC32, CRC32C, CRC64NVME, SHA1 or SHA256"
-        );
+        let known = Algorithm::ALL.map(Algorithm::name).join(", ").to_uppercase();
+        let detail = format!("the checksum algorithm {name} is not supported: use one of {known}");
         invalid_request(detail)
     })
 }
@@ -312,26 +335,21 @@ fn validate(algorithm: Algorithm, value: &HeaderValue) -> Result<String, S3Error
 #[derive(Default)]
 pub(in crate::s3) struct BodyHasher {
     md5: Md5,
-    others: ChecksumHasher,
+    others: Vec<(Algorithm, Hasher)>,
 }
 
 /// The computed MD5 and checksums of a body.
 pub(in crate::s3) struct BodyDigests {
     pub(in crate::s3) md5: [u8; 16],
-    checksums: Checksum,
+    checksums: BTreeMap<Algorithm, String>,
 }
 
 impl BodyHasher {
     pub(in crate::s3) fn new(algorithms: impl IntoIterator<Item = Algorithm>) -> Self {
         let mut sums = Self::default();
         for algorithm in algorithms {
-            let others = &mut sums.others;
-            match algorithm {
-                Algorithm::Crc32 => others.crc32 = Some(Crc32::default()),
-                Algorithm::Crc32c => others.crc32c = Some(Crc32c::default()),
-                Algorithm::Crc64Nvme => others.crc64nvme = Some(Crc64Nvme::default()),
-                Algorithm::Sha1 => others.sha1 = Some(Sha1::default()),
-                Algorithm::Sha256 => others.sha256 = Some(Sha256::default()),
+            if sums.others.iter().all(|(selected, _)| *selected != algorithm) {
+                sums.others.push((algorithm, Hasher::new(algorithm)));
             }
         }
         sums
@@ -339,13 +357,19 @@ impl BodyHasher {
 
     pub(in crate::s3) fn update(&mut self, bytes: &[u8]) {
         self.md5.update(bytes);
-        self.others.update(bytes);
+        for (_, hasher) in &mut self.others {
+            hasher.update(bytes);
+        }
     }
 
     pub(in crate::s3) fn finish(self) -> BodyDigests {
         BodyDigests {
             md5: self.md5.finalize(),
-            checksums: self.others.finalize(),
+            checksums: self
+                .others
+                .into_iter()
+                .map(|(algorithm, hasher)| (algorithm, hasher.into_base64()))
+                .collect(),
         }
     }
 }
@@ -358,7 +382,7 @@ impl BodyDigests {
 
     /// Removes the checksum for `algorithm` and returns it as name-value pairs for object metadata.
     pub(in crate::s3) fn take_stored(&mut self, algorithm: Algorithm) -> Vec<(String, String)> {
-        let sum = algorithm.field_mut(&mut self.checksums).take();
+        let sum = self.checksums.remove(&algorithm);
         sum.map_or_else(Vec::new, |sum| to_stored(algorithm, sum, FULL_OBJECT))
     }
 }
@@ -405,7 +429,7 @@ pub(in crate::s3) fn for_part(checksums: &[(String, String)], number: i32) -> Ve
 pub(in crate::s3) fn to_dto(checksums: &[(String, String)]) -> Checksum {
     let mut output = Checksum::default();
     if let Some((algorithm, sum, checksum_type)) = stored(checksums) {
-        *algorithm.field_mut(&mut output) = Some(sum.to_owned());
+        algorithm.set_field(&mut output, sum);
         output.checksum_type = Some(checksum_type.to_owned().into());
     }
     output
@@ -458,7 +482,7 @@ mod tests {
             let mut sums = BodyHasher::new(expected.algorithms());
             sums.update(b"hel");
             sums.update(b"lo");
-            expected.check(&mut sums.finish(), Some(&trailers))
+            expected.check(&sums.finish(), Some(&trailers))
         });
         checked.map_or_else(|error| error.code().as_str().to_owned(), |()| String::new())
     }
@@ -480,6 +504,13 @@ mod tests {
             (vec![("x-amz-checksum-crc32", "AAA=")], None, "BadDigest"),
             (
                 vec![("x-amz-checksum-sha1", "qvTGHdzF6KLavt4PO0gs2a6pQ00=")],
+                None,
+                "",
+            ),
+            (vec![("x-amz-checksum-xxhash64", "JseCfYifbaM=")], None, ""),
+            (vec![("x-amz-checksum-xxhash3", "lVXoVVxi3P0=")], None, ""),
+            (
+                vec![("x-amz-checksum-xxhash128", "tenBrQcbPn/Hec+qXlI4GA==")],
                 None,
                 "",
             ),

@@ -1,12 +1,15 @@
 //! Patches s3s responses that differ from S3 and cannot be customized through the s3s API.
 
 use atoll_core::model::security::policy::Permission;
+use atoll_runtime::env::format_wall_time;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use bytes::Bytes;
 use percent_encoding::utf8_percent_encode;
 use quick_xml::escape::escape;
 
-use crate::s3::protocol::headers::{NAME_ENCODE_SET, add_header};
+use crate::s3::protocol::headers::{NAME_ENCODE_SET, add_header, header_text};
+use crate::s3::protocol::tagged_checksums;
 use crate::s3::protocol::xml::XmlBody;
 use crate::s3::request::call::Call;
 use crate::s3::security::sts;
@@ -23,6 +26,7 @@ pub(in crate::s3) async fn correct(call: &Call, response: &mut Response<Body>) -
     if let Some(status) = response.extensions_mut().remove() {
         *response.status_mut() = status;
     }
+    tagged_checksums::untag_headers(response.headers_mut());
     let status = response.status();
     if status == StatusCode::SEE_OTHER {
         quote_redirect_etag(response.headers_mut());
@@ -55,7 +59,10 @@ pub(in crate::s3) async fn correct(call: &Call, response: &mut Response<Body>) -
     let body = std::mem::take(response.body_mut());
     let document = match response.extensions_mut().remove::<XmlBody>() {
         Some(XmlBody(document)) => document,
-        None => to_bytes(body, usize::MAX).await.unwrap_or_default(),
+        None => {
+            let document = to_bytes(body, usize::MAX).await.unwrap_or_default();
+            tagged_checksums::untag_document(&document).map_or(document, Bytes::from)
+        }
     };
     if !is_error && !is_attributes && location.is_none() && !document.contains(&b'\r') {
         *response.body_mut() = Body::from(document);
@@ -63,6 +70,7 @@ pub(in crate::s3) async fn correct(call: &Call, response: &mut Response<Body>) -
     }
     // An XML parser would turn a literal carriage return into a line feed.
     let document = String::from_utf8_lossy(&document).replace('\r', "&#13;");
+    let document = explain_authentication(call, document);
     if is_policy_violation(&document) {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }
@@ -83,6 +91,26 @@ pub(in crate::s3) async fn correct(call: &Call, response: &mut Response<Body>) -
     let code = code.filter(|_| is_error).map(|(code, _)| code.to_owned());
     *response.body_mut() = Body::from(corrected);
     code
+}
+
+/// Adds advice to the authentication errors that s3s reports without any.
+fn explain_authentication(call: &Call, document: String) -> String {
+    if document.contains("<Code>SignatureDoesNotMatch</Code></Error>") {
+        let host = escape(header_text(&call.head.headers, header::HOST).unwrap_or_default());
+        let method = escape(call.head.method.as_str());
+        let end = format!(
+            "<Message>the signature does not match: check the secret access key, and that the request \
+             was signed for {method} and the host {host}. A proxy must forward the Host header, \
+             including its port, and the path unchanged</Message></Error>"
+        );
+        document.replace("</Error>", &end)
+    } else if document.contains("<Code>RequestTimeTooSkewed</Code>") {
+        let now = format_wall_time(call.now());
+        let end = format!(": the server's time is {now}; synchronize both clocks</Message>");
+        document.replace("</Message>", &end)
+    } else {
+        document
+    }
 }
 
 /// Returns the URL of the object that a form uploads, or `None` if the request is not a form.

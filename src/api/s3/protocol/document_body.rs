@@ -11,7 +11,7 @@ use crate::s3::buckets::documents;
 use crate::s3::protocol::body::decode_chunks;
 use crate::s3::protocol::checksums::{BodyHasher, ExpectedDigests, check_length};
 use crate::s3::protocol::errors::{S3Error, error, malformed_xml};
-use crate::s3::protocol::xml;
+use crate::s3::protocol::{tagged_checksums, xml};
 use crate::s3::request::call::Call;
 
 /// Memory charged for removing the `aws-chunked` framing, as a multiple of the body size.
@@ -41,7 +41,15 @@ pub(in crate::s3) async fn check_document(
     call.body
         .start_parsing(ParsedSize::of_s3_document(&body, tags).charge(admission)?);
     let document = std::str::from_utf8(&body).ok();
-    let readable = document.and_then(xml::normalize_xml).unwrap_or_default();
+    let mut readable = document.and_then(xml::normalize_xml);
+    if operation == "CompleteMultipartUpload" {
+        let tagged = readable
+            .as_deref()
+            .or(document)
+            .and_then(tagged_checksums::tag_document);
+        readable = tagged.or(readable);
+    }
+    let readable = readable.unwrap_or_default();
     // Escaping can grow text sixfold. The limit is inclusive.
     if readable.len() > limits::S3_DOCUMENT_BYTES_MAX {
         let detail =
@@ -91,5 +99,5 @@ fn verify_document(
     let expected = expected.with_payload_hash(headers);
     let mut sums = BodyHasher::new(expected.algorithms());
     sums.update(body);
-    expected.check(&mut sums.finish(), trailers)
+    expected.check(&sums.finish(), trailers)
 }

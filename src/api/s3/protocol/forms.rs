@@ -27,6 +27,7 @@ use crate::s3::protocol::errors::{S3Error, S3Result, error, invalid_argument, in
 use crate::s3::protocol::headers::{STORED_HEADERS, header_text};
 use crate::s3::request::call::Call;
 use crate::s3::security::guard;
+use crate::s3::security::signature::SignatureKind;
 use crate::server::HttpConnection;
 
 /// Placeholder that is replaced with the file name in every field.
@@ -52,7 +53,7 @@ fn check_head(head: &Parts) -> Result<(), S3Error> {
     ];
     let mut headers = headers.into_iter();
     let in_headers = headers.find(|name| head.headers.contains_key(*name));
-    let in_query = guard::parameter(head, "X-Amz-Signature").map(|_| "X-Amz-Signature");
+    let in_query = SignatureKind::in_query(head).map(|_| "the signature in the query");
     in_headers.or(in_query).map_or(Ok(()), |name| {
         let detail = format!(
             "a form must be signed in its fields and sent without aws-chunked encoding: remove {name}"

@@ -7,6 +7,8 @@ pub(super) mod corrections;
 pub(super) mod document_body;
 pub(super) mod errors;
 pub(super) mod forms;
+pub(super) mod hashing;
 pub(crate) mod headers;
 pub(super) mod rewriting;
+mod tagged_checksums;
 pub(crate) mod xml;

@@ -116,12 +116,17 @@ impl S3Route for RewriteRoute {
 
 /// Returns the URI without its signature and without [`EXPIRES_PARAMETER`].
 fn without_signature(uri: &Uri) -> Uri {
+    without_parameters(uri, &["X-Amz-Signature", EXPIRES_PARAMETER])
+}
+
+/// Returns the URI without the named query parameters.
+pub(in crate::s3) fn without_parameters(uri: &Uri, names: &[&str]) -> Uri {
     let Some(query) = uri.query() else {
         return uri.clone();
     };
     let pairs = query.split('&').filter(|pair| {
         let name = pair.split('=').next().unwrap_or_default();
-        !["X-Amz-Signature", EXPIRES_PARAMETER].contains(&&*guard::form_decode(name))
+        !names.contains(&&*guard::form_decode(name))
     });
     let query = pairs.collect::<Vec<_>>().join("&");
     let unsigned = format!("{}?{query}", uri.path()).parse::<Uri>();

@@ -12,7 +12,8 @@ use crate::s3::S3Port;
 use crate::s3::protocol::errors::{S3Error, S3Result, invalid_request};
 use crate::s3::protocol::forms;
 use crate::s3::request::call::Call;
-use crate::s3::security::{guard, sts};
+use crate::s3::security::signature::SignatureKind;
+use crate::s3::security::sts;
 
 /// Request extension with the original headers of a gateway request.
 #[derive(Clone)]
@@ -55,7 +56,7 @@ impl Gateway {
         if head.method == Method::OPTIONS
             || forms::is_form(head)
             || sts::is_sts_request(call)
-            || guard::parameter(head, "X-Amz-Signature").is_some()
+            || SignatureKind::in_query(head).is_some()
         {
             let detail = "/v1/s3 does not support CORS, forms, STS or presigned URLs: use the S3 port";
             return Err(invalid_request(detail));

@@ -19,7 +19,7 @@ use atoll_core::model::request::{Action, Applied, Operation, Precondition, Query
 use atoll_core::model::results::ObjectView;
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Response, StatusCode, header};
+use axum::http::{HeaderMap, Method, Response, StatusCode};
 use s3s::dto::{self, Checksum, CopyPartResult, ETag, PutObjectOutput, UploadPartOutput};
 use s3s::{S3ErrorCode, S3Response};
 use tokio::sync::OnceCell;
@@ -33,6 +33,7 @@ use crate::s3::protocol::errors::{S3Error, S3Result};
 use crate::s3::protocol::headers::header_text;
 use crate::s3::request::call::{Call, OpenBucket, time};
 use crate::s3::security::guard;
+use crate::s3::security::signature::has_v4_header;
 
 /// Headers that are equal in all attempts. They keep different requests apart if a faulty client
 /// reuses an invocation ID.
@@ -180,10 +181,10 @@ impl Call {
     }
 
     /// Returns this region if no other region can have received an earlier attempt. An SDK sends
-    /// all attempts to one host, and a proxy cannot change the host of a signed request.
+    /// all attempts to one host, and a proxy cannot change the host that Version 4 signs.
     fn region_of_earlier_attempts(&self) -> Option<RegionId> {
         let headers = &self.head.headers;
-        let is_signed = self.gateway().is_none() && headers.contains_key(header::AUTHORIZATION);
+        let is_signed = self.gateway().is_none() && has_v4_header(headers);
         let region = region_of_host(&self.api.settings.s3_urls, header_text(headers, "host")?)?;
         (is_signed && region == self.api.identity.region).then_some(region)
     }

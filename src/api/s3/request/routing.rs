@@ -31,6 +31,7 @@ use crate::s3::request::call::Call;
 use crate::s3::request::gateway;
 use crate::s3::security::audit::Trail;
 use crate::s3::security::guard;
+use crate::s3::security::signature::head_for_s3s;
 use crate::s3::{service_builder, website};
 
 /// Returns the response to a request, or `None` if the current engine must execute the request.
@@ -177,24 +178,22 @@ pub(in crate::s3) async fn source_call(call: &Call, bucket: &Namespace) -> S3Res
 /// Sets `call.signer` without consuming the body. Returns the response if s3s rejects the request.
 async fn verify_signature(call: &Arc<Call>) -> S3Result<Option<Response<Body>>> {
     loop {
-        let mut builder = service_builder(call);
-        let mut head = call.head.clone();
-        builder.set_route(AcceptAll);
-        if let Some(time) = guard::signing_time(&head.headers) {
-            head.headers.insert(guard::DATE_HEADER, time);
-        }
-        let request = Request::from_parts(head, s3s::Body::from(call.body.form_fields()));
-        let response = builder
-            .build()
-            .call(request)
-            .await
-            .map_err(|_| errors::internal())?;
+        let response = match head_for_s3s(call).await {
+            Ok(head) => {
+                let mut builder = service_builder(call);
+                builder.set_route(AcceptAll);
+                let request = Request::from_parts(head, s3s::Body::from(call.body.form_fields()));
+                let result = builder.build().call(request).await;
+                result.map_err(|_| errors::internal())?.map(Body::new)
+            }
+            Err(error) => errors::response(error),
+        };
         if response.status().is_success() {
             return Ok(None);
         }
         let has_next_secret = call.advance_secret(response.status());
         if !has_next_secret {
-            return Ok(Some(response.map(Body::new)));
+            return Ok(Some(response));
         }
     }
 }

@@ -138,7 +138,7 @@ impl Call {
         {
             Box::pin(self.pull_bucket(attempt.bucket, admission)).await?;
         }
-        let mut context = attempt.context(&self.head);
+        let mut context = self.with_signature_values(attempt.context(&self.head));
         if attempt.describes_new_object() {
             let requested = lock::from_headers(attempt.headers.unwrap_or(&self.head.headers))?;
             context
@@ -262,12 +262,18 @@ impl Call {
     ///
     /// As in S3, there are two exceptions. A missing bucket gives `NoSuchBucket` if bucket names
     /// are cluster-wide. Reading a missing object gives `NoSuchKey` if the caller may list its key.
+    /// [`Self::check_probe`] adds a third exception.
     async fn denial_error(
         &self,
         attempt: &AccessAttempt<'_>,
         caller: &Caller,
         admission: &Admission,
     ) -> S3Error {
+        if attempt.operation == "CreateBucket"
+            && let Err(error) = Box::pin(self.check_probe(attempt.bucket, caller, admission)).await
+        {
+            return error;
+        }
         let namespaces = &self.api.namespaces;
         let exists = namespaces.read(attempt.bucket, |config| config.bucket.is_some());
         if self.api.settings.s3_global_names && !exists && attempt.operation != "CreateBucket" {
@@ -277,7 +283,8 @@ impl Call {
         if let Some(name) = attempt.key
             && matches!(attempt.operation, "GetObject" | "HeadObject")
         {
-            let mut context = access::policy_context(&self.head.headers, &self.head.extensions);
+            let context = access::policy_context(&self.head.headers, &self.head.extensions);
+            let mut context = self.with_signature_values(context);
             context.values.push((ConditionKey::Prefix, name.to_owned()));
             let listing = policy::AccessRequest::for_namespace(Permission::ListBucket, attempt.bucket, None);
             if self.allows(caller, &listing, &context).unwrap_or(false)
@@ -482,7 +489,9 @@ impl Call {
             None if caller.grant.namespaces.as_ref().is_some_and(BTreeSet::is_empty) => {
                 return Err(self.denied(&caller, "listing buckets"));
             }
-            None => access::policy_context(&self.head.headers, &self.head.extensions),
+            None => {
+                self.with_signature_values(access::policy_context(&self.head.headers, &self.head.extensions))
+            }
         };
         if is_anonymous {
             self.check_addressing(None)?;

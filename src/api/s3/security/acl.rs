@@ -180,6 +180,13 @@ pub(in crate::s3) fn check_upload(settings: &Bucket, upload: &ObjectVersion) -> 
     check_block(settings, &stored(settings, acl.map(|(_, acl)| acl)))
 }
 
+/// Returns the owner of a multipart upload, who also owns the completed object.
+pub(in crate::s3) fn upload_owner(settings: &Bucket, upload: &ObjectVersion) -> Owner {
+    let acl = upload.headers.iter().find(|(name, _)| name == ACL);
+    let (owner, _) = to_dto(settings, &stored(settings, acl.map(|(_, acl)| acl)));
+    owner
+}
+
 /// Checks `permission` as if each public grant in `acl` had been requested as the equivalent canned
 /// ACL in `x-amz-acl`. Otherwise a client could bypass a policy that denies `public-read` by
 /// listing the same grants explicitly.

@@ -45,18 +45,6 @@ impl Call {
         }
     }
 
-    /// Returns the query parameters for the audit log, without the `x-amz-*` signature parameters.
-    pub(super) fn parameters(&self) -> Vec<(String, String)> {
-        let query = self.head.uri.query().unwrap_or_default();
-        let pairs = query
-            .split('&')
-            .filter_map(|pair| pair.split_once('='))
-            .map(|(name, value)| (guard::form_decode(name).into_owned(), value.to_owned()));
-        pairs
-            .filter(|(name, _)| !name.to_ascii_lowercase().contains("x-amz-"))
-            .collect()
-    }
-
     /// Starts the audit log entry for an authenticated request. Returns `None` if the request is
     /// not logged.
     pub(in crate::s3) fn audited(
@@ -172,6 +160,18 @@ impl Call {
             audited.set_claimed_key(security, &id);
         }
         Some(audited)
+    }
+
+    /// Returns the query parameters for the audit log, without signatures and `x-amz-*` parameters.
+    pub(super) fn parameters(&self) -> Vec<(String, String)> {
+        let query = self.head.uri.query().unwrap_or_default();
+        let pairs = query
+            .split('&')
+            .filter_map(|pair| pair.split_once('='))
+            .map(|(name, value)| (guard::form_decode(name).into_owned(), value.to_owned()));
+        pairs
+            .filter(|(name, _)| name != "Signature" && !name.to_ascii_lowercase().contains("x-amz-"))
+            .collect()
     }
 
     /// Returns the access key ID of a version 2 or version 4 signature in the headers or the query.

@@ -1,8 +1,5 @@
-//! Rejects unsafe requests that s3s would accept: Signature Version 2, signatures that omit
-//! significant headers, and multiple signatures.
-//!
-//! Forms may use Signature Version 2, which is the default in some clients, because both versions
-//! cover the same form data.
+//! Rejects unsafe requests that s3s would accept, such as those with several signatures or with a
+//! signature that omits significant headers.
 
 use std::borrow::Cow;
 
@@ -17,14 +14,12 @@ use crate::s3::multipart::combined;
 use crate::s3::protocol::checksums::{Algorithm, HASH_HEADER};
 use crate::s3::protocol::errors::{S3Error, error, invalid_argument, invalid_request, not_implemented};
 use crate::s3::protocol::headers::{format_time, header_text, pad_day};
+use crate::s3::security::signature::SignatureKind;
 
 const DATE_WITHOUT_ZONE_BYTES: usize = "Tue, 22 Dec 2026 07:45:00".len();
 const COMPACT_TIME_BYTES: usize = "20261222T074500".len();
 
-/// Prefix of a Signature Version 4 `Authorization` header. The trailing space matters: s3s accepts
-/// any algorithm name, which could contain a decoy `SignedHeaders`.
-const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
-/// Maximum lifetime of a presigned URL: one week, as in S3.
+/// Maximum lifetime of a Version 4 presigned URL: one week, as in S3.
 pub(crate) const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
 /// Header with the signing time.
 pub(in crate::s3) const DATE_HEADER: &str = "x-amz-date";
@@ -49,10 +44,12 @@ const NON_HEADER_PARAMETERS: [&str; 10] = [
 /// Returns the `x-amz-*` headers that some SDKs move into the query of a presigned URL. Skips a
 /// checksum that matches an empty body, because SDKs add it as a placeholder when the body is
 /// unknown at signing time.
+///
+/// Version 2 signs these parameters as headers, including the session token and the content headers.
 fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
-    if parameter(parts, "X-Amz-Signature").is_none() {
+    let Some(kind) = SignatureKind::in_query(parts) else {
         return Vec::new();
-    }
+    };
     let pairs = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
     // `check` rejects requests that exceed this parameter limit.
     let pairs = pairs
@@ -63,6 +60,10 @@ fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
         algorithm.is_some_and(|algorithm| combined::checksum_base64(algorithm, &[]) == value)
     };
     let headers = pairs.filter(|(name, value)| {
+        if kind == SignatureKind::V2Query {
+            let is_content = matches!(name.as_str(), "content-md5" | "content-type");
+            return name.starts_with("x-amz-") || (is_content && !parts.headers.contains_key(name.as_str()));
+        }
         name.starts_with("x-amz-")
             && !NON_HEADER_PARAMETERS.contains(&name.as_str())
             && !is_placeholder(name, value)
@@ -121,7 +122,7 @@ pub(in crate::s3) fn form_decode(text: &str) -> Cow<'_, str> {
     Cow::Owned(percent_decode_str(&spaced).decode_utf8_lossy().into_owned())
 }
 
-/// Rejects obsolete, ambiguous and incompletely signed requests.
+/// Rejects ambiguous and incompletely signed requests.
 ///
 /// # Errors
 /// 403 if a header that must be signed is not, and 400 otherwise.
@@ -136,26 +137,27 @@ pub(in crate::s3) fn check(parts: &Parts) -> Result<(), S3Error> {
     let mut auth_headers = parts.headers.get_all(header::AUTHORIZATION).iter();
     let auth_header = auth_headers.next().map(HeaderValue::as_bytes);
     let is_repeated = auth_headers.next().is_some();
-    let is_presigned = parameter(parts, "X-Amz-Signature").is_some();
-    let is_v2 = ["Signature", "AWSAccessKeyId"]
-        .iter()
-        .any(|name| parameter(parts, name).is_some());
-    if is_v2 || auth_header.is_some_and(|auth_header| !auth_header.starts_with(ALGORITHM.as_bytes())) {
+    if auth_header.is_some() && SignatureKind::in_headers(&parts.headers).is_none() {
         let detail =
             "the authorization mechanism that you have provided is not supported: use AWS4-HMAC-SHA256";
         return Err(invalid_request(detail));
     }
-    let signed = match auth_header {
-        Some(_) if is_presigned || is_repeated => {
-            let detail = "only one authorization mechanism is allowed: use either the query string or one \
-                 Authorization header";
-            return Err(invalid_argument(detail));
-        }
-        Some(auth_header) => signed_by_header(auth_header)?,
-        None if is_presigned => {
+    let is_presigned = parameter(parts, "X-Amz-Signature").is_some();
+    let is_presigned_v2 = SignatureKind::in_query(parts) == Some(SignatureKind::V2Query);
+    let mechanisms = [auth_header.is_some(), is_repeated, is_presigned, is_presigned_v2];
+    if mechanisms.into_iter().filter(|is_used| *is_used).count() > 1 {
+        let detail = "only one authorization mechanism is allowed: use either the query string or one \
+             Authorization header";
+        return Err(invalid_argument(detail));
+    }
+    let signed = match SignatureKind::of(parts) {
+        Some(SignatureKind::V4Header) => signed_by_header(auth_header.unwrap_or_default())?,
+        Some(SignatureKind::V4Query) => {
             check_expiry(parts)?;
             Some(Cow::Owned(signed_by_query(parts)?))
         }
+        // Version 2 always covers the bucket and all `x-amz-*` headers.
+        Some(SignatureKind::V2Header | SignatureKind::V2Query) => return Ok(()),
         None => return check_unsigned(parts),
     };
     check_signed(&parts.headers, signed.as_deref().unwrap_or_default())
@@ -192,18 +194,23 @@ fn check_repeated(headers: &HeaderMap) -> Result<(), S3Error> {
     })
 }
 
-/// Rejects a subresource request that s3s has mistaken for a plain bucket or object operation.
-/// Without this check, `DELETE /bucket?metadataConfiguration` would delete the bucket.
-///
-/// # Errors
-/// 400 if a part upload is missing its upload ID or part number, and 501 for other subresources.
-pub(in crate::s3) fn check_subresource(operation: &str, parts: &Parts) -> Result<(), S3Error> {
+/// Returns whether a query parameter selects an operation.
+pub(super) fn is_subresource(name: &str) -> bool {
     const SUBRESOURCES: &str = "abac accelerate acl analytics annotation attributes cors delete encryption \
         intelligent-tiering inventory legal-hold lifecycle location logging metadataAnnotationTable \
         metadataConfiguration metadataInventoryTable metadataJournalTable metadataTable metrics notification \
         object-lock ownershipControls partNumber policy policyStatus publicAccessBlock renameObject \
         replication requestPayment restore retention select session tagging torrent uploadId uploads \
         versioning versions website";
+    SUBRESOURCES.split(' ').any(|known| known == name)
+}
+
+/// Rejects a subresource request that s3s has mistaken for a plain bucket or object operation.
+/// Without this check, `DELETE /bucket?metadataConfiguration` would delete the bucket.
+///
+/// # Errors
+/// 400 if a part upload is missing its upload ID or part number, and 501 for other subresources.
+pub(in crate::s3) fn check_subresource(operation: &str, parts: &Parts) -> Result<(), S3Error> {
     let is_fallback = matches!(
         operation,
         "PutObject" | "CopyObject" | "DeleteObject" | "CreateBucket" | "DeleteBucket"
@@ -211,10 +218,7 @@ pub(in crate::s3) fn check_subresource(operation: &str, parts: &Parts) -> Result
     let query = parts.uri.query().filter(|_| is_fallback);
     let pairs = query.into_iter().flat_map(|query| query.split('&'));
     let mut names = pairs.map(|pair| form_decode(pair.split('=').next().unwrap_or_default()));
-    match names
-        .find(|name| SUBRESOURCES.split(' ').any(|known| known == name))
-        .as_deref()
-    {
+    match names.find(|name| is_subresource(name)).as_deref() {
         None => Ok(()),
         Some("uploadId" | "partNumber") => {
             let detail = "uploading a part requires an object key, uploadId and partNumber";
@@ -434,15 +438,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_single_v4_signature_is_accepted() {
+    fn only_a_single_signature_is_accepted() {
         let auth_header = (
             "authorization",
             "AWS4-HMAC-SHA256 Credential=a, SignedHeaders=host, Signature=0",
         );
         for (target, headers, expected) in [
-            ("/b/k?AWSAccessKeyId=a&Signature=b", vec![], "InvalidRequest"),
-            ("/b/k?Signatur%65=b", vec![], "InvalidRequest"),
-            ("/b/k", vec![("authorization", "AWS a:b")], "InvalidRequest"),
+            ("/b/k?AWSAccessKeyId=a&Signature=b", vec![], ""),
+            ("/b/k?Signatur%65=b", vec![auth_header], "InvalidArgument"),
+            ("/b/k?Signature=b&X-Amz-Signature=0", vec![], "InvalidArgument"),
+            ("/b/k", vec![("authorization", "AWS a:b")], ""),
             ("/b/k", vec![("authorization", "Bearer a.b")], "InvalidRequest"),
             (
                 "/b/k",
@@ -481,7 +486,7 @@ mod tests {
             });
             super::signing_time(&headers.collect())
         };
-        let auth_header = ("authorization", ALGORITHM);
+        let auth_header = ("authorization", "AWS4-HMAC-SHA256 ");
         let expected = HeaderValue::from_static("20261222T074500Z");
         for zone in ["Tue, 22 Dec 2026 07:45:00 GMT", "Tue, 22 Dec 2026 07:45:00 -0000"] {
             assert_eq!(

@@ -6,4 +6,6 @@ pub(super) mod audit;
 pub(super) mod auth;
 pub(crate) mod guard;
 pub(super) mod permissions;
+pub(super) mod signature;
+mod signature_v2;
 pub(super) mod sts;

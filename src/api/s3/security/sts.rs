@@ -32,8 +32,9 @@ use crate::s3::protocol::errors::{self, S3Error, S3Result, error};
 use crate::s3::protocol::{checksums, forms};
 use crate::s3::request::call::Call;
 use crate::s3::security::guard;
+use crate::s3::security::signature::has_v4_header;
 use crate::s3::service_builder;
-use crate::{parsing, responses};
+use crate::{access, parsing, responses};
 
 const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 /// Parameters that clients always send but Atoll ignores. There are no roles to assume, because the
@@ -158,7 +159,7 @@ fn check_signed(call: &Call, body: &[u8]) -> S3Result<()> {
     let is_covered = headers
         .get(checksums::HASH_HEADER)
         .is_none_or(|declared| declared.as_bytes() == hash.as_bytes());
-    if !is_covered || !headers.contains_key(header::AUTHORIZATION) {
+    if !is_covered || !has_v4_header(headers) {
         return Err(not_signed());
     }
     Ok(())
@@ -251,6 +252,7 @@ fn requested_key(
         )));
     }
     let policy = parameters.remove("Policy").as_deref().map(policy).transpose()?;
+    access::check_policy_level(&call.api.security, policy.as_ref())?;
     // Reject unknown parameters, which may be intended to restrict permissions. Empty values are
     // allowed because SDKs encode empty lists that way.
     parameters.retain(|name, value| !value.is_empty() && !IGNORED.contains(&name.as_str()));
@@ -375,7 +377,7 @@ fn policy_too_large() -> S3Error {
 }
 
 fn not_signed() -> S3Error {
-    let detail = "AssumeRole requires an access key: sign the request in \
+    let detail = "AssumeRole requires an access key: sign the request with Version 4 in \
          the Authorization header for the service sts, including the hash of the body";
     error(S3ErrorCode::AccessDenied, detail)
 }

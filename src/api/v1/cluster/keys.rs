@@ -20,6 +20,7 @@ use axum::http::{HeaderMap, Response, StatusCode};
 use serde_json::value::RawValue;
 use tokio::sync::MutexGuard;
 
+use crate::access::check_policy_level;
 use crate::endpoints::Parameter::{Number, Text};
 use crate::endpoints::Verb::{Get, Post};
 use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
@@ -286,6 +287,7 @@ async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     };
     for text in new.policy.iter().chain(&new.boundary) {
         let policy = key_policy(text)?;
+        check_policy_level(&api.security, Some(&policy))?;
         if !grant.policies.contains(&policy) {
             grant.policies.push(policy);
         }
@@ -454,6 +456,7 @@ async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
              permissions of its role",
         )
     })?;
+    check_policy_level(&api.security, policy.as_ref())?;
     let admin = &http.caller.grant;
     let id = id(http)?;
     let _guard = lock_tenant_keys(http).await;

@@ -1,8 +1,8 @@
 //! The messages that sinks receive: AWS's S3 event JSON, and the events of change feeds.
 
 use atoll_core::model::cluster::placement::PlacementId;
-use atoll_core::model::objects::Notification;
 use atoll_core::model::objects::object::NULL_VERSION;
+use atoll_core::model::objects::{EventType, Notification};
 use atoll_core::model::services::{ChangeId, Event, Value};
 use atoll_runtime::env::format_wall_time;
 use bytes::Bytes;
@@ -82,16 +82,20 @@ fn s3_record(
     {
         object["size"] = json!(view.version.size);
         object["eTag"] = json!(view.version.etag);
+    } else if !name.contains(":Delete") {
+        // The updated version has been deleted since. Typed parsers still require both fields.
+        object["size"] = json!(0);
+        object["eTag"] = json!("");
     }
     let is_basic = name.starts_with("ObjectCreated") || name.starts_with("ObjectRemoved");
-    json!({
+    let mut record = json!({
         "eventVersion": if is_basic { "2.1" } else { "2.3" },
         "eventSource": "aws:s3",
         "awsRegion": change.dot.replica.region,
         "eventTime": format_wall_time(change.hlc.wall()),
         "eventName": name,
-        "userIdentity": {"principalId": cause.principal},
-        "requestParameters": {"sourceIPAddress": cause.source_ip},
+        "userIdentity": {"principalId": or_service(&cause.principal)},
+        "requestParameters": {"sourceIPAddress": or_service(&cause.source_ip)},
         "responseElements": {"x-amz-request-id": cause.request_id, "x-amz-id-2": event_id},
         "s3": {
             "s3SchemaVersion": "1.0",
@@ -103,5 +107,33 @@ fn s3_record(
             },
             "object": object,
         },
-    })
+    });
+    if let Some(Value::Object(view)) = value {
+        let storage = view.version.storage();
+        let class = storage.class.to_string();
+        match (notification.event, storage.restored_until) {
+            (EventType::Transition, _) => {
+                record["lifecycleEventData"] =
+                    json!({"transitionEventData": {"destinationStorageClass": class}});
+            }
+            (EventType::RestoreCompleted, Some(until)) => {
+                record["glacierEventData"] = json!({"restoreEventData": {
+                    "lifecycleRestorationExpiryTime": format_wall_time(until),
+                    "lifecycleRestoreStorageClass": class,
+                }});
+            }
+            _ => {}
+        }
+    }
+    record
+}
+
+/// Substitutes the name that AWS uses if no client caused an event. Typed parsers accept only this
+/// name or an IP address as the source.
+fn or_service(client: &str) -> &str {
+    if client.is_empty() {
+        "s3.amazonaws.com"
+    } else {
+        client
+    }
 }

@@ -7,7 +7,7 @@ use atoll_cluster::EngineState;
 use atoll_coordinator::Coordinator;
 use atoll_coordinator::consistency::RemoteLookups;
 use atoll_core::config::PlainHttp;
-use atoll_core::config::{Api, ClusterConfig};
+use atoll_core::config::{Api, ClusterConfig, PlainHttp};
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use atoll_core::model::objects::Day;

@@ -38,7 +38,14 @@ pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -
         let responding = router.clone().oneshot(request);
         async move { responding.await.unwrap() }
     };
-    let server = Server::start(listener, limits, tls, Supervisor::root("test"), "http", handler);
+    let server = Server::start(
+        vec![listener],
+        limits,
+        tls,
+        Supervisor::root("test"),
+        "http",
+        handler,
+    );
     // Keep the server until the test's runtime shuts down.
     tokio::spawn(async move {
         std::future::pending::<()>().await;

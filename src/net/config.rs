@@ -33,6 +33,8 @@ const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
 pub struct QuicConfig {
     /// Address to bind. With port 0, the OS picks a port.
     pub listen: SocketAddr,
+    /// Further addresses to bind, if the node's name has several.
+    pub also_listen: Vec<SocketAddr>,
     /// The node's certificate, key and trusted CAs.
     pub certificates: CertificateFiles,
     /// Interval between certificate reloads. Defaults to 10 s.
@@ -54,6 +56,7 @@ impl QuicConfig {
     pub fn new(listen: SocketAddr, certificates: CertificateFiles) -> Self {
         Self {
             listen,
+            also_listen: Vec::new(),
             certificates,
             certificates_read_interval: RELOAD_INTERVAL,
             keep_alive_interval: KEEP_ALIVE_INTERVAL_DEFAULT,

@@ -26,7 +26,8 @@ const NEW_PORT_DELAY: Duration = Duration::from_secs(2);
 
 /// State shared by all dials from an endpoint.
 pub(super) struct QuicDialer {
-    pub(super) endpoint: Endpoint,
+    /// One endpoint per listen address. Never empty.
+    pub(super) listening: Vec<Endpoint>,
     /// Endpoints on ephemeral ports, with one outgoing connection each.
     pub(super) ephemeral: Mutex<Vec<Endpoint>>,
     /// The local certificate and the trusted CAs.
@@ -39,6 +40,10 @@ pub(super) struct QuicDialer {
     /// node's IP addresses.
     pub(super) permits: Arc<HandshakePermits>,
     pub(super) caps: Arc<Caps>,
+}
+
+fn is_ipv6(endpoint: &Endpoint) -> bool {
+    endpoint.local_addr().is_ok_and(|local| local.is_ipv6())
 }
 
 impl QuicDialer {
@@ -76,7 +81,7 @@ impl QuicDialer {
     /// Resolves the target on every dial, because addresses change in container and cloud
     /// environments.
     async fn resolve(&self, target: &DialTarget) -> Result<Vec<SocketAddr>, LinkError> {
-        let has_ipv6 = self.endpoint.local_addr().is_ok_and(|local| local.is_ipv6());
+        let has_ipv6 = self.listening.iter().any(is_ipv6);
         let found = tokio::net::lookup_host(target.address.as_str())
             .await
             .map_err(|error| unreachable(target, &error.to_string()))?;
@@ -84,6 +89,15 @@ impl QuicDialer {
             .filter(|address| has_ipv6 || address.is_ipv4())
             .take(limits::DIAL_ADDRESSES_MAX)
             .collect())
+    }
+
+    /// Returns the endpoint from which to dial `address`, preferably in the same address family.
+    fn source_for(&self, address: SocketAddr) -> &Endpoint {
+        let matching = self
+            .listening
+            .iter()
+            .find(|endpoint| is_ipv6(endpoint) == address.is_ipv6());
+        matching.unwrap_or(&self.listening[0])
     }
 
     async fn connect(
@@ -97,7 +111,7 @@ impl QuicDialer {
             node: target.node,
         };
         let connecting = self
-            .endpoint
+            .source_for(address)
             .connect_with(self.trust.client(), address, &name.dns_name())
             .map_err(|error| connect_error(target, &error))?;
         let map_error = |error: &quinn::ConnectionError| match link_error(error, None) {
@@ -133,7 +147,7 @@ impl QuicDialer {
     /// Starts a handshake from an ephemeral port, if one is available. After an address change, a NAT
     /// router can keep the obsolete mapping of the usual port for as long as that port sends packets.
     fn connect_from_new_port(&self, address: SocketAddr, name: &NodeName) -> Option<Connecting> {
-        let mut local = self.endpoint.local_addr().ok()?;
+        let mut local = self.source_for(address).local_addr().ok()?;
         local.set_port(0);
         let socket = UdpSocket::bind(local).ok()?;
         // Any shortfall was reported for the main socket.
@@ -150,7 +164,7 @@ impl QuicDialer {
     /// Returns all endpoints that may have connections.
     pub(super) fn endpoints(&self) -> Vec<Endpoint> {
         let mut endpoints = self.ephemeral.lock().clone();
-        endpoints.push(self.endpoint.clone());
+        endpoints.extend_from_slice(&self.listening);
         endpoints
     }
 

@@ -1,4 +1,4 @@
-//! A node's QUIC endpoint: one UDP socket for all links, unless a dial needs a new source port.
+//! A node's QUIC endpoint: one UDP socket per address, unless a dial needs a new source port.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -56,20 +56,28 @@ impl QuicNetwork {
         let runtime = quinn::default_runtime().ok_or(BindError::NoRuntime)?;
         let (trust, server) = Trust::load(config)?;
 
-        let listen_error = |source: io::Error| match source.kind() {
-            io::ErrorKind::AddrInUse => BindError::AddressInUse {
-                address: config.listen,
-            },
-            _ => BindError::Listen {
-                address: config.listen,
-                source,
-            },
+        let bind = |address: SocketAddr| {
+            let listen_error = |source: io::Error| match source.kind() {
+                io::ErrorKind::AddrInUse => BindError::AddressInUse { address },
+                _ => BindError::Listen { address, source },
+            };
+            let socket = UdpSocket::bind(address).map_err(listen_error)?;
+            let local_address = socket.local_addr().map_err(listen_error)?;
+            let buffer_warning = enlarge_buffers(&socket);
+            let endpoint = Endpoint::new(
+                EndpointConfig::default(),
+                Some(server.clone()),
+                socket,
+                Arc::clone(&runtime),
+            );
+            Ok::<_, BindError>((endpoint.map_err(listen_error)?, local_address, buffer_warning))
         };
-        let socket = UdpSocket::bind(config.listen).map_err(listen_error)?;
-        let local_address = socket.local_addr().map_err(listen_error)?;
-        let buffer_warning = enlarge_buffers(&socket);
-        let endpoint =
-            Endpoint::new(EndpointConfig::default(), Some(server), socket, runtime).map_err(listen_error)?;
+        let (endpoint, local_address, buffer_warning) = bind(config.listen)?;
+        let mut listening = vec![endpoint];
+        for address in &config.also_listen {
+            let (endpoint, ..) = bind(*address)?;
+            listening.push(endpoint);
+        }
 
         let cluster = trust.identity().cluster;
         let trust = Arc::new(trust);
@@ -86,15 +94,17 @@ impl QuicNetwork {
             permits: Arc::clone(&permits),
             caps: Arc::clone(&caps),
         };
-        supervisor.spawn_task(
-            Spec::new("acceptor").critical(),
-            (acceptor, endpoint.clone()),
-            HandshakeAcceptor::run,
-        );
-        Arc::clone(&trust).watch_files(endpoint.clone(), &supervisor);
+        for (index, endpoint) in listening.iter().enumerate() {
+            let mut spec = Spec::new("acceptor").critical();
+            if index > 0 {
+                spec = spec.key(index);
+            }
+            supervisor.spawn_task(spec, (acceptor.clone(), endpoint.clone()), HandshakeAcceptor::run);
+        }
+        Arc::clone(&trust).watch_files(listening.clone(), &supervisor);
         Ok(Self {
             dialer: QuicDialer {
-                endpoint,
+                listening,
                 ephemeral: parking_lot::Mutex::default(),
                 trust,
                 cluster,
@@ -156,11 +166,14 @@ impl QuicNetwork {
     /// Closed connections keep the endpoint alive for three probe timeouts, which can be minutes
     /// after a peer has stalled.
     fn release_port(&self) -> io::Result<()> {
-        let mut ephemeral = self.local_address;
-        ephemeral.set_port(0);
-        // Quinn retains the previous socket for connection migration, so one call is not enough.
-        self.dialer.endpoint.rebind(UdpSocket::bind(ephemeral)?)?;
-        self.dialer.endpoint.rebind(UdpSocket::bind(ephemeral)?)
+        for endpoint in &self.dialer.listening {
+            let mut ephemeral = endpoint.local_addr()?;
+            ephemeral.set_port(0);
+            // Quinn retains the previous socket for connection migration, so one call is not enough.
+            endpoint.rebind(UdpSocket::bind(ephemeral)?)?;
+            endpoint.rebind(UdpSocket::bind(ephemeral)?)?;
+        }
+        Ok(())
     }
 
     fn close(&self) {

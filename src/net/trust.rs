@@ -142,10 +142,12 @@ impl Trust {
     }
 
     /// Starts a worker that periodically reloads the certificate files.
-    pub(super) fn watch_files(self: Arc<Self>, endpoint: Endpoint, supervisor: &Supervisor) {
+    pub(super) fn watch_files(self: Arc<Self>, endpoints: Vec<Endpoint>, supervisor: &Supervisor) {
         reload_periodically(supervisor, self.config.certificates_read_interval, move || {
             if let Some(server) = self.reload() {
-                endpoint.set_server_config(Some(server));
+                for endpoint in &endpoints {
+                    endpoint.set_server_config(Some(server.clone()));
+                }
             }
         });
     }

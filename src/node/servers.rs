@@ -1,7 +1,7 @@
 //! A node's client-facing listeners for HTTP and, optionally, S3. Both forward to the same service,
 //! which distinguishes the protocols by a request extension.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use atoll_api::s3::S3Port;
@@ -27,8 +27,8 @@ enum ListenerKind {
 
 /// Listeners that are bound but not yet serving.
 pub(super) struct Listeners {
-    http: TcpListener,
-    s3: Option<TcpListener>,
+    http: Vec<TcpListener>,
+    s3: Option<Vec<TcpListener>>,
 }
 
 impl Listeners {
@@ -41,9 +41,9 @@ impl Listeners {
         Ok(Self { http, s3 })
     }
 
-    /// Returns the bound address of the HTTP listener.
+    /// Returns a bound HTTP address. It is a loopback address only if all of them are.
     pub(super) fn http_address(&self) -> Result<SocketAddr, StartError> {
-        with_component("the HTTP listener", self.http.local_addr())
+        with_component("the HTTP listener", self.http[0].local_addr())
     }
 
     /// Returns the connection limits for each listener, when `nodes` nodes share the process's open
@@ -112,25 +112,42 @@ impl Servers {
     }
 }
 
-/// Resolves `address` and returns the first result.
-pub(super) async fn resolve(address: &HostPort) -> Result<SocketAddr, StartError> {
+/// Returns the addresses of a name that belong to this machine, with loopback addresses last.
+///
+/// Never returns an empty list. If no address is local, the caller reports the failure to bind it.
+pub(super) async fn resolve(address: &HostPort) -> Result<Vec<SocketAddr>, StartError> {
     let text = address.to_string();
     let not_found = |source| StartError::Resolve {
         address: text.clone(),
         source,
     };
-    let mut found = tokio::net::lookup_host(&text).await.map_err(not_found)?;
-    found.next().ok_or_else(|| {
-        let source = std::io::Error::new(
+    let mut found: Vec<SocketAddr> = tokio::net::lookup_host(&text).await.map_err(not_found)?.collect();
+    if found.is_empty() {
+        let reason = "the host name resolved to no addresses";
+        return Err(not_found(std::io::Error::new(
             std::io::ErrorKind::NotFound,
-            "the host name resolved to no addresses",
-        );
-        not_found(source)
-    })
+            reason,
+        )));
+    }
+    found.sort_by_key(|address| (address.ip().is_loopback(), *address));
+    found.dedup();
+    // `localhost` also resolves to `::1` on machines without IPv6.
+    let is_local = |address: &SocketAddr| UdpSocket::bind((address.ip(), 0)).is_ok();
+    if found.len() > 1 && found.iter().any(is_local) {
+        found.retain(is_local);
+    }
+    Ok(found)
 }
 
-async fn listen(address: &HostPort, node: NodeId) -> Result<TcpListener, StartError> {
-    let address = resolve(address).await?;
+async fn listen(address: &HostPort, node: NodeId) -> Result<Vec<TcpListener>, StartError> {
+    let mut sockets = Vec::new();
+    for address in resolve(address).await? {
+        sockets.push(bind_socket(address, node).await?);
+    }
+    Ok(sockets)
+}
+
+async fn bind_socket(address: SocketAddr, node: NodeId) -> Result<TcpListener, StartError> {
     TcpListener::bind(address)
         .await
         .map_err(|source| match source.kind() {

@@ -56,6 +56,7 @@ pub static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "storage.js",
         "ui.js",
         "uploads.js",
+        "website.js",
         "zip.js",
     ]
 });

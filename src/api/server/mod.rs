@@ -13,10 +13,12 @@ mod socket;
 mod server_test;
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use atoll_core::model::limits;
@@ -52,10 +54,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts serving `socket`: HTTPS if `tls` is set, and plain HTTP otherwise. The accept loop
+    /// Starts serving `sockets`: HTTPS if `tls` is set, and plain HTTP otherwise. The accept loop
     /// runs under `supervisor` as `listener/PROTOCOL`.
     pub fn start<A, F>(
-        socket: TcpListener,
+        sockets: Vec<TcpListener>,
         limits: ConnectionLimits,
         tls: Option<Arc<ServerConfig>>,
         supervisor: Supervisor,
@@ -68,7 +70,7 @@ impl Server {
     {
         let connections = Arc::new(Connections::new(limits));
         let listener = Arc::new(Listener {
-            socket,
+            sockets,
             connections: Arc::clone(&connections),
             tls,
             handler,
@@ -121,7 +123,8 @@ impl Drop for Server {
 
 /// The state of the accept loop, which survives a restart.
 struct Listener<A> {
-    socket: TcpListener,
+    /// One socket per local address. Never empty.
+    sockets: Vec<TcpListener>,
     connections: Arc<Connections>,
     tls: Option<Arc<ServerConfig>>,
     handler: A,
@@ -135,8 +138,15 @@ where
     F: Future<Output = Response<Body>> + Send + 'static,
 {
     let mut has_failed = false;
+    let mut sockets: Vec<&TcpListener> = listener.sockets.iter().collect();
     loop {
-        match listener.socket.accept().await {
+        // Rotating prevents a busy address from starving the other addresses.
+        sockets.rotate_left(1);
+        let accepting = poll_fn(|cx| {
+            let mut polled = sockets.iter().map(|socket| socket.poll_accept(cx));
+            polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
+        });
+        match accepting.await {
             Ok((stream, address)) => {
                 has_failed = false;
                 let tls = listener.tls.clone();

@@ -57,7 +57,14 @@ async fn start_with(all: usize, tls: Option<Arc<ServerConfig>>) -> (Server, std:
         }
         Response::new(Body::from(path))
     };
-    let server = Server::start(listener, limits, tls, Supervisor::root("test"), "http", handler);
+    let server = Server::start(
+        vec![listener],
+        limits,
+        tls,
+        Supervisor::root("test"),
+        "http",
+        handler,
+    );
     (server, address)
 }
 
@@ -279,7 +286,7 @@ async fn a_proxy_header_is_read_in_pieces_before_http_or_tls() {
             ..ConnectionLimits::for_test(10)
         };
         let _server = Server::start(
-            listener,
+            vec![listener],
             limits,
             tls.clone(),
             Supervisor::root("test"),

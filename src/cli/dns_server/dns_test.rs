@@ -250,6 +250,8 @@ fn names_and_types_have_standard_responses() {
         ("My.Photos.S3.aToLL.TeSt.", A, NoError, "192.0.2.2", 16),
         ("s3.atoll.test.", A, NoError, "192.0.2.2", 16),
         ("ap.s3.atoll.test.", A, NoError, "192.0.2.2", 16),
+        ("blog.acme.web.atoll.test.", A, NoError, "192.0.2.2", 16),
+        ("blog.web.us.atoll.test.", A, NoError, "192.0.2.1", 0),
         ("AP.atoll.test.", A, NoError, "192.0.2.3", 0),
         ("photos.s3.us.atoll.test.", A, NoError, "192.0.2.1", 0),
         ("NS.atoll.test.", A, NoError, "192.0.2.53", 0),

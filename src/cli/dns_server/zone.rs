@@ -24,6 +24,8 @@ const SOA_REFRESH_SECONDS: i32 = 7200;
 const SOA_RETRY_SECONDS: i32 = 1800;
 const SOA_EXPIRE_SECONDS: i32 = 1_209_600;
 
+/// The label under which websites are served, globally and in each region.
+const WEBSITE_LABEL: &[u8] = b"web";
 /// Largest UDP response that is not fragmented on any IPv6 path.
 const UDP_BYTES_MAX: u16 = 1232;
 /// Lifetime of records that change only with the configuration.
@@ -188,15 +190,17 @@ impl Zone {
         let mut regions = self.router.config.regions.iter();
         let region = regions.position(|region| labels.first() == Some(&region.id.as_str().as_bytes()));
         let below = &labels[usize::from(region.is_some())..];
-        let is_routed = |labels: &[&[u8]]| labels.first().is_none_or(|label| *label == S3_LABEL.as_bytes());
         let glue = self.glue.iter().filter(|record| record.name == *name);
+        let is_name_server = glue.clone().next().is_some();
+        let is_service = |label: &&[u8]| *label == S3_LABEL.as_bytes() || *label == WEBSITE_LABEL;
+        let is_routed = |labels: &[&[u8]]| !is_name_server && labels.first().is_none_or(is_service);
         let record = |data: RData| Record::from_rdata(name.clone(), STATIC_TTL_SECONDS, data);
         let mut lookup = Lookup::default();
         lookup.records = match (kind, below, &self.acme_alias) {
             (_, [parent @ .., b"_acme-challenge"], Some(alias)) if is_routed(parent) => {
                 vec![record(RData::CNAME(CNAME(alias.clone())))]
             }
-            _ if !is_routed(below) && glue.clone().next().is_none() => return ResponseCode::NXDomain.into(),
+            _ if !is_routed(below) && !is_name_server => return ResponseCode::NXDomain.into(),
             (RecordType::A | RecordType::AAAA, ..) if is_routed(below) => {
                 let Some(route) = self.router.route(region, kind == RecordType::A, client) else {
                     return ResponseCode::ServFail.into();

@@ -75,7 +75,9 @@ pub(crate) async fn bind(
 ) -> Result<Arc<QuicNetwork>, StartError> {
     let (_, node) = cluster.node(&options.node)?;
     let certificates = CertificateDir::new(options.certificates.clone()).node(node.id);
-    let quic = QuicConfig::new(resolve(&node.quic_listen).await?, certificates);
+    let mut addresses = resolve(&node.quic_listen).await?;
+    let mut quic = QuicConfig::new(addresses.remove(0), certificates);
+    quic.also_listen = addresses;
     let network = QuicNetwork::bind(&quic, root.subtree("transport"))?;
     let expected = NodeName {
         cluster: cluster.cluster,

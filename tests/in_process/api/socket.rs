@@ -18,7 +18,7 @@ async fn over_a_socket(request: &[&[u8]]) -> String {
     let http_service = api.node.http_service();
     let supervisor = Supervisor::root("test");
     let limits = ConnectionLimits::for_test(10);
-    let _server = Server::start(listener, limits, None, supervisor, "http", move |request| {
+    let _server = Server::start(vec![listener], limits, None, supervisor, "http", move |request| {
         let responding = http_service.clone().oneshot(request);
         async move { responding.await.unwrap_or_else(|never| match never {}) }
     });

@@ -31,6 +31,7 @@ import {
   table,
   tabs,
 } from "./ui.js";
+import { website } from "./website.js";
 
 export function bucketsPage(params) {
   const { bucket, key, prefix = "" } = params;
@@ -365,6 +366,7 @@ function settings({ bucket }) {
       ),
       bucketLock(bucket, lock, versioning === "enabled"),
       live(() => publicAccess(bucket)),
+      live(() => website(bucket)),
       live(() => cors(bucket)),
       setting(
         "Consistency",

@@ -4,6 +4,7 @@
 mod lock;
 mod logging;
 mod uploads;
+mod website;
 mod xml;
 
 use std::ops::Range;
@@ -31,6 +32,7 @@ use crate::limits;
 use xml::{BucketsXml, ErrorDocument, VersioningXml};
 
 pub(crate) use logging::Logging;
+pub(crate) use website::Website;
 pub(crate) use xml::{BucketXml, ObjectsPage, Part, VersioningChange};
 
 /// Start of an S3 error document.

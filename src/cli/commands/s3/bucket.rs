@@ -12,6 +12,7 @@ use crate::client_command::Context;
 use crate::commands::cluster::placement::{is_selected, reject_option};
 use crate::commands::data::namespace::note_unreachable;
 use crate::commands::s3::bucket_logging::{self, LoggingArgs};
+use crate::commands::s3::bucket_website::{self, WebsiteArgs};
 use crate::commands::s3::lock::BucketLockArgs;
 use crate::commands::s3::object::S3Args;
 use crate::error::{CliError, CommandOutcome};
@@ -80,6 +81,8 @@ enum S3Command {
     Lock(BucketLockArgs),
     /// Show, enable or disable the server access logs of a bucket
     Logging(LoggingArgs),
+    /// Show, enable or disable the static website of a bucket
+    Website(WebsiteArgs),
     /// Show or change the versioning state of a bucket
     Versioning {
         #[arg(value_parser = parse_bucket)]
@@ -117,6 +120,7 @@ pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Comma
         }
         S3Command::Lock(args) => args.run(&s3, context).await?,
         S3Command::Delete { name } => s3.delete_bucket(&name).await?,
+        S3Command::Website(args) => bucket_website::run(args, &s3, context).await?,
         S3Command::Logging(args) => bucket_logging::run(args, &s3, context).await?,
         S3Command::List => list(s3.buckets().await?, placement, context).await?,
         S3Command::Versioning { name, change: None } => {

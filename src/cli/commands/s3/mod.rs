@@ -2,5 +2,6 @@
 
 pub(crate) mod bucket;
 mod bucket_logging;
+mod bucket_website;
 mod lock;
 pub(crate) mod object;

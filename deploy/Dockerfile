@@ -22,11 +22,13 @@ COPY --from=builder /atoll /usr/bin/atoll
 # Volumes persist file ownership, so the UID must stay fixed and match scripts/release/image.
 COPY --from=builder --chown=10001:10001 /data /var/lib/atoll
 COPY --from=builder --chown=10001:10001 /data /var/backups/atoll
-ENV ATOLL_ENDPOINT=http://127.0.0.1:8101 PATH=/usr/bin
+COPY --from=builder --chown=10001:10001 /data /data
+VOLUME /data
+ENV ATOLL_DIR=/data ATOLL_PLAIN_HTTP=always PATH=/usr/bin
 EXPOSE 8101/tcp 9101/tcp 7101/udp
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title=atoll org.opencontainers.image.revision=$REVISION org.opencontainers.image.licenses=Apache-2.0
 USER 10001:10001
 WORKDIR /
 ENTRYPOINT ["/usr/bin/atoll"]
-CMD ["--help"]
+CMD ["serve"]

@@ -15,6 +15,7 @@ from cases.clients import clients
 from cases.console_objects import console_objects
 from cases.dns_routing import dns
 from cases.feed import feed
+from cases.first_start import first_start
 from cases.handlers import handlers
 from cases.hubs import hubs
 from cases.notifications import notifications
@@ -32,6 +33,7 @@ from cases.upgrade import upgrade
 from runner import run_all
 
 CASES = {
+    "first-start": first_start,
     "point-in-time": backups.point_in_time,
     "recovery": recovery,
     "live-restore": backups.live_restore,

@@ -41,33 +41,33 @@ start_is_rejected() {
 }
 
 check_encryption() {
-  local config=/etc/atoll/regions.toml
+  local config=/var/lib/atoll/regions.toml
   cp $config /root/original.toml
 
   echo "a backup must be encrypted, and its key is a recovery secret"
   printf '[[backup]]\nname = "main"\nregion = "main"\ntarget = "/srv/disk/backup"\n' >>$config
   start_is_rejected 'backup main is not encrypted'
+  head -c 32 /dev/urandom | install -D -g atoll -m 640 /dev/stdin /etc/atoll/backup.key
   echo 'key_file = "/etc/atoll/backup.key"' >>$config
   systemctl start atoll
   eventually atoll health
   atoll backup create >/dev/null
-  atoll backup secrets save /root/recovery.json --config $config >/dev/null
+  atoll backup secrets save /root/recovery.json >/dev/null
   grep -qF "$(base64 -w 0 /etc/atoll/backup.key)" /root/recovery.json
+  systemctl stop atoll
 
   echo "a public address requires HTTPS, except on a node that was first started by 1.0.0"
-  sed -i '/^http = /a http_listen = "0.0.0.0:8101"' $config
+  # The remaining tests use the layout of 1.0.0.
+  sed '/^\[https\]/d; /^plain_http/d' /root/original.toml >/etc/atoll/regions.toml
+  printf 'REGION=main\nNODE=main-1\n' >/etc/atoll/atoll.env
+  (cd /var/lib/atoll && mv certs /etc/atoll && mv data/* . && rm -r data node.* regions.toml)
   start_is_rejected 'serves plain HTTP'
-  mv /etc/atoll/defaults.env /root
+  rm /var/lib/atoll/require-encryption
   systemctl start atoll
+  eventually atoll health
+  atoll login --auth-key /etc/atoll/certs/auth.key >/dev/null
   check_data
-  mv /root/defaults.env /etc/atoll
-  atoll certs https --host 127.0.0.1 --dir /etc/atoll/certs >/dev/null
-  chgrp atoll /etc/atoll/certs/https.*
-  chmod 640 /etc/atoll/certs/https.*
-  echo '[https]' >>$config
-  systemctl restart atoll
-  ATOLL_ENDPOINT=https://127.0.0.1:8101 ATOLL_CA=/etc/atoll/certs/ca.pem eventually atoll health
-  cat /root/original.toml >$config
+  sed -i '/_listen = /d' /etc/atoll/regions.toml
 }
 
 first_boot() {
@@ -76,7 +76,7 @@ first_boot() {
   apt install /atoll.deb
   fails systemctl is-active atoll
   fails systemctl is-enabled atoll
-  [ ! -e /etc/atoll ]
+  [ ! -e /var/lib/atoll ]
   [ -z "$(dpkg --verify atoll)" ]
   [ -z "$(systemd-analyze verify --man=no atoll.service 2>&1)" ]
   zgrep -q incarnation /usr/share/man/man1/atoll-serve.1.gz
@@ -86,8 +86,9 @@ first_boot() {
   echo "the default configuration works and requires authentication"
   systemctl --quiet enable --now atoll
   eventually atoll health
-  fails atoll put shop greeting anonymous
-  atoll login --auth-key /etc/atoll/certs/auth.key >/dev/null
+  fails runuser -u nobody atoll put shop greeting anonymous
+  ATOLL_KEY=$(cat /var/lib/atoll/first-key) atoll key list >/dev/null
+  fails logged 'Secret key'
   atoll put shop greeting hello >/dev/null
   atoll bucket create files >/dev/null
   atoll object put /bin/bash files/bash >/dev/null
@@ -95,8 +96,7 @@ first_boot() {
 
   echo "the service is confined"
   [ "$(stat -c %U "/proc/$(pid)")" = atoll ]
-  [ -z "$(find /etc/atoll /var/lib/atoll -perm /007)" ]
-  fails in_sandbox cat /etc/atoll/certs/ca.key
+  [ -z "$(find /var/lib/atoll -perm /007)" ]
   install -d -o atoll -m 700 /srv/disk
   fails in_sandbox touch /srv/disk/file
 
@@ -108,9 +108,9 @@ first_boot() {
   in_sandbox touch /srv/disk/file
 
   echo "a reload, an upgrade, a downgrade and a reinstallation keep the process and the configuration"
-  printf '[http]\ndrain_ms = 100\n' >>/etc/atoll/regions.toml
+  printf '[http]\ndrain_ms = 100\n' >>/var/lib/atoll/regions.toml
   local before package
-  before=$(pid; checksums /etc/atoll)
+  before=$(pid; checksums /var/lib/atoll/{certs,*.toml})
   systemctl reload atoll
   eventually logged 'reloaded regions.toml'
   dpkg-deb --raw-extract /atoll.deb /tmp/next
@@ -118,7 +118,7 @@ first_boot() {
   dpkg-deb -Znone --build /tmp/next /next.deb >/dev/null
   for package in /next.deb /atoll.deb /atoll.deb; do
     apt install --reinstall --allow-downgrades $package
-    [ "$(pid; checksums /etc/atoll)" = "$before" ]
+    [ "$(pid; checksums /var/lib/atoll/{certs,*.toml})" = "$before" ]
   done
   check_data
 
@@ -156,15 +156,12 @@ second_boot() {
 
   echo "lost keys are not replaced"
   mv /etc/atoll /tmp/saved
-  fails systemctl start atoll
-  systemctl stop atoll
-  eventually logged 'regions.toml is missing'
-  [ ! -e /etc/atoll ]
+  start_is_rejected 'regions.toml is missing'
+  [ ! -e /var/lib/atoll/certs ]
 
   echo "the first node of a cluster starts without a quorum"
   rm -r /var/lib/atoll
   mv /tmp/saved /etc/atoll
-  rm /etc/atoll/defaults.env
   printf '[[region.node]]\nid = "main-%s"\nhttp = "127.0.0.%s:8101"\nquic = "127.0.0.%s:7101"\n' \
     2 2 2 3 3 3 >>/etc/atoll/regions.toml
   timeout 90 systemctl start atoll

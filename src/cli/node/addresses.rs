@@ -229,7 +229,7 @@ pub(super) fn detect_host() -> String {
         .iter()
         .filter_map(|probe| probe.parse::<SocketAddr>().ok());
     let is_usable = |ip: &IpAddr| match ip {
-        IpAddr::V4(ip) => !ip.is_unspecified(),
+        IpAddr::V4(ip) => !ip.is_unspecified() && !ip.is_link_local(),
         IpAddr::V6(ip) => !ip.is_unicast_link_local(),
     };
     let detected = probes

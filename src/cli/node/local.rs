@@ -14,7 +14,7 @@ use super::directory::NodeDirectory;
 use crate::client::credentials::login_file;
 use crate::endpoints::BaseUrl;
 
-/// The directory that the container image uses.
+/// The directory of the systemd service.
 const SYSTEM_DIRECTORY: &str = "/var/lib/atoll";
 
 /// A node on this machine.

@@ -52,7 +52,7 @@ pub(super) struct ProvisionArgs {
         conflicts_with = "secret_key"
     )]
     secret_key_file: Option<PathBuf>,
-    /// Buckets to create if they do not exist, separated by commas
+    /// Buckets to create if they do not exist, separated by commas. NAME:public allows anonymous reads
     #[arg(long, alias = "bucket", value_name = "NAMES", env = "ATOLL_BUCKETS")]
     buckets: Vec<String>,
 }
@@ -69,7 +69,21 @@ pub(super) struct AdminKey {
 #[derive(Clone, Default)]
 pub(super) struct Provisioning {
     pub(super) key: Option<AdminKey>,
-    buckets: Vec<Namespace>,
+    buckets: Vec<InitialBucket>,
+}
+
+#[derive(Clone)]
+struct InitialBucket {
+    name: Namespace,
+    is_public: bool,
+}
+
+fn parse_bucket(text: &str) -> Result<InitialBucket, NameError> {
+    let public = text.strip_suffix(":public");
+    Ok(InitialBucket {
+        name: Namespace::bucket(None, public.unwrap_or(text))?,
+        is_public: public.is_some(),
+    })
 }
 
 impl ProvisionArgs {
@@ -97,10 +111,8 @@ impl ProvisionArgs {
             }
         };
         let names = self.buckets.iter().flat_map(|list| list.split([',', ' ', '\n']));
-        let buckets: Result<Vec<Namespace>, NameError> = names
-            .filter(|name| !name.is_empty())
-            .map(|name| Namespace::bucket(None, name))
-            .collect();
+        let buckets: Result<Vec<InitialBucket>, NameError> =
+            names.filter(|name| !name.is_empty()).map(parse_bucket).collect();
         let buckets =
             buckets.map_err(|error| CliError::Usage(format!("--buckets or ATOLL_BUCKETS: {error}")))?;
         Ok(Provisioning { key, buckets })
@@ -122,6 +134,9 @@ impl Provisioning {
     pub(super) fn add_first_key(&mut self, dir: &NodeDirectory, state: &NodeState) -> Result<(), CliError> {
         if self.key.is_some() || !state.needs_first_key {
             return Ok(());
+        }
+        if std::env::var_os("MINIO_ROOT_USER").is_some() {
+            tracing::warn!("MINIO_ROOT_USER has no effect: set ATOLL_ACCESS_KEY and ATOLL_SECRET_KEY");
         }
         let path = dir.path().join(FIRST_KEY_FILE);
         if !path.exists() {
@@ -152,25 +167,15 @@ impl Provisioning {
             api.replace_key(key, state.and_then(|state| state.access_key))
                 .await?;
         }
-        for bucket in &self.buckets {
-            let path = format!("/v1/s3/{bucket}");
-            if api.send(Method::HEAD, &path, "").await?.0.is_success() {
-                continue;
-            }
-            let (status, detail) = api.send(Method::PUT, &path, "").await?;
-            // Another node may have created the bucket concurrently.
-            if !status.is_success() && !api.send(Method::HEAD, &path, "").await?.0.is_success() {
-                return Err(CliError::Input(format!(
-                    "cannot create bucket {bucket}: {detail}; correct --buckets or ATOLL_BUCKETS"
-                )));
-            }
-        }
         if let Some((dir, key)) = dir.zip(self.key)
             && let Some(mut state) = dir.state()?
         {
             state.needs_first_key = false;
             state.access_key = (!key.is_generated).then_some(key.id);
             dir.save(&state)?;
+        }
+        for bucket in &self.buckets {
+            api.create_bucket(bucket).await?;
         }
         Ok(())
     }
@@ -210,6 +215,37 @@ impl LocalApi {
             tracing::warn!(%previous, %detail, "cannot disable the access key of the previous start");
         }
         Ok(())
+    }
+
+    async fn create_bucket(&self, bucket: &InitialBucket) -> Result<(), CliError> {
+        let name = &bucket.name;
+        let failed = |detail: &str| {
+            CliError::Input(format!(
+                "cannot set up bucket {name}: {detail}; correct --buckets or ATOLL_BUCKETS"
+            ))
+        };
+        let path = format!("/v1/s3/{name}");
+        if !self.send(Method::HEAD, &path, "").await?.0.is_success() {
+            let (status, detail) = self.send(Method::PUT, &path, "").await?;
+            // Another node may have created the bucket concurrently.
+            if !status.is_success() && !self.send(Method::HEAD, &path, "").await?.0.is_success() {
+                return Err(failed(&detail));
+            }
+        }
+        let path = format!("{path}?policy");
+        if !bucket.is_public || self.send(Method::GET, &path, "").await?.0.is_success() {
+            return Ok(());
+        }
+        let resource = format!("arn:aws:s3:::{name}/*");
+        let statement =
+            json!({ "Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": resource });
+        let policy = json!({ "Version": "2012-10-17", "Statement": [statement] });
+        let (status, detail) = self.send(Method::PUT, &path, &policy.to_string()).await?;
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(failed(&detail))
+        }
     }
 
     /// Repeats an idempotent request until the response is final. Returns its status and message.

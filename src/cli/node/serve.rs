@@ -188,7 +188,9 @@ impl ServeArgs {
         let lock = dir.lock().await?;
         let state = Box::pin(self.setup.prepare(&dir, overrides)).await?;
         provisioning.add_first_key(&dir, &state)?;
-        if let Err(error) = local::register(&dir) {
+        if let Err(error) = local::register(&dir)
+            && self.dir.is_some()
+        {
             tracing::info!(%error, "cannot write to the home directory: set ATOLL_DIR for commands to find this node");
         }
         Ok(NodeFiles {

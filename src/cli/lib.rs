@@ -95,7 +95,7 @@ use crate::commands::data::{
 };
 use crate::commands::monitoring::{digest, health, status, worker};
 use crate::commands::protection::{backup, scrub, storage};
-use crate::commands::s3::{bucket, object};
+use crate::commands::s3::{bucket, import, object};
 use crate::commands::security::{audit, certs, encryption, key, kms, login};
 use crate::connection::ConnectionArgs;
 use crate::error::{CliError, CommandOutcome, USAGE_EXIT_CODE};
@@ -175,6 +175,9 @@ pub(crate) enum ClientCommand {
     Object(object::ObjectArgs),
     /// Create, list and delete buckets, and configure versioning
     Bucket(bucket::BucketArgs),
+    /// Migrate buckets and users from MinIO or another S3 store
+    #[command(subcommand)]
+    Import(import::ImportCommand),
     /// Load records from a file or a pipe
     Load(load::LoadArgs),
     /// Print the records of a namespace as JSON Lines that `load` reads
@@ -268,6 +271,7 @@ impl ClientCommand {
             Self::Kms(args) => kms::run(args, context).await,
             Self::Object(args) => object::run(args, context).await,
             Self::Bucket(args) => bucket::run(args, context).await,
+            Self::Import(command) => Box::pin(import::run(command, context)).await,
             Self::Load(args) => load::run(args, context).await,
             Self::Export(args) => export::run(args, context).await,
             Self::Erase(command) => erase::run(command, context).await,

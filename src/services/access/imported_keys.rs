@@ -106,7 +106,7 @@ impl AccessKeyAdmin {
         };
         if existing == ExistingKey::Keep {
             return Err(conflict(&format!(
-                "exists with {difference}: to overwrite the key, use `atoll key import --replace`"
+                "exists with {difference}: to overwrite the key, import it with --replace"
             )));
         }
         key.revision = current.revision + 1;

@@ -187,6 +187,32 @@ impl S3Client {
         Ok(())
     }
 
+    /// Replaces the document of a bucket subresource, such as `cors`.
+    pub(crate) async fn put_setting(
+        &self,
+        bucket: &str,
+        name: &'static str,
+        document: &str,
+    ) -> Result<(), ClientError> {
+        let mut request = Request::new(Method::PUT, RequestPath::for_object(bucket, "").query(name, ""));
+        request.body = document.to_owned().into();
+        self.send(request, &|| format!("change the {name} setting of {bucket}"))
+            .await?;
+        Ok(())
+    }
+
+    /// Returns whether a bucket has any object version or delete marker.
+    pub(crate) async fn has_versions(&self, bucket: &str) -> Result<bool, ClientError> {
+        let path = RequestPath::for_object(bucket, "")
+            .query("versions", "")
+            .query("max-keys", "1");
+        let response = self
+            .send(Request::get(path), &|| format!("list {bucket}"))
+            .await?;
+        let listing = String::from_utf8_lossy(&response.body);
+        Ok(listing.contains("<Key>") || listing.contains("<IsTruncated>true"))
+    }
+
     /// Fetches one page of the objects under a prefix. Keys that contain `delimiter` after the
     /// prefix are grouped into common prefixes.
     pub(crate) async fn objects_page(

@@ -139,7 +139,7 @@ pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Comma
 }
 
 /// Returns the `LocationConstraint` of a new bucket.
-async fn location(
+pub(super) async fn location(
     placement: Option<PlacementName>,
     home: Option<RegionId>,
     context: &Context,

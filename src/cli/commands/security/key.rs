@@ -15,6 +15,7 @@ use serde_json::value::RawValue;
 
 use crate::client::Client;
 use crate::client_command::Context;
+use crate::commands::security::key_import::{self, KeyImportArgs};
 use crate::error::{CliError, CommandOutcome};
 use crate::progress::{PollPace, Poller};
 use crate::{text, units};
@@ -72,6 +73,8 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
         #[arg(long)]
         wait: bool,
     },
+    /// Store an access key with a chosen ID, and a secret that is read from stdin
+    Import(KeyImportArgs),
     /// List access keys, without their secrets
     List,
     /// Change the rate limit of an access key
@@ -149,6 +152,7 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Co
     let client = context.connection.client();
     let (client, changed, wait) = match command {
         KeyCommand::Init { dir, add } => return init(&dir.join(atoll_auth::FILE_NAME), add, context),
+        KeyCommand::Import(args) => return key_import::run(args, context).await,
         KeyCommand::List => {
             let (raw, keys) = client?.access_keys(None).await?;
             context.show(&raw, &table(&keys.keys))?;
@@ -257,7 +261,7 @@ fn init(path: &Path, add: bool, context: &mut Context) -> Result<CommandOutcome,
 }
 
 /// Reads a policy file as raw JSON. The node validates the policy itself.
-fn read_policy(path: &Path) -> Result<Box<RawValue>, CliError> {
+pub(super) fn read_policy(path: &Path) -> Result<Box<RawValue>, CliError> {
     let text = std::fs::read_to_string(path).map_err(|source| CliError::file("read", path, source))?;
     serde_json::from_str(&text)
         .map_err(|error| CliError::Input(format!("{} is not JSON: {error}", path.display())))
@@ -271,7 +275,7 @@ fn secret_text(changed: &ChangedKey) -> String {
 
 /// Waits until all reachable regions have applied an access key change. Fails if any node has not
 /// confirmed the change, or a region has a different `auth.key`.
-async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), CliError> {
+pub(crate) async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), CliError> {
     let mut poller = Poller::new(PollPace::Fast);
     loop {
         // A load balancer may route to a region that has not received the change. The session token

@@ -137,7 +137,8 @@ fn save_login(nodes: &[(BaseUrl, Option<PathBuf>)], login: &Login) -> Result<Pat
     Ok(file)
 }
 
-fn read_key() -> Result<BearerKey, CliError> {
+/// Reads a line from stdin. On a terminal, shows `prompt` and hides the input.
+pub(crate) fn read_secret(prompt: &str) -> Result<String, CliError> {
     let stdin = io::stdin();
     let mut line = String::new();
     let original = stdin
@@ -145,7 +146,7 @@ fn read_key() -> Result<BearerKey, CliError> {
         .then(|| tcgetattr(&stdin))
         .and_then(Result::ok);
     if let Some(original) = &original {
-        note("access key (ID.SECRET, input is hidden):");
+        note(prompt);
         let mut hidden = original.clone();
         hidden.local_modes.remove(LocalModes::ECHO);
         // If echo cannot be disabled, the key is visible but login still works.
@@ -156,6 +157,11 @@ fn read_key() -> Result<BearerKey, CliError> {
         let _ = tcsetattr(&stdin, OptionalActions::Now, original);
     }
     read.map_err(|source| CliError::io("read the key", source))?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+fn read_key() -> Result<BearerKey, CliError> {
+    let line = read_secret("access key (ID.SECRET, input is hidden):")?;
     BearerKey::parse(&line).ok_or_else(|| {
         let message = "invalid access key: expected ID.SECRET, as printed by `atoll key create`";
         CliError::Input(message.to_owned())

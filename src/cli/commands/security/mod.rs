@@ -4,5 +4,6 @@ pub(crate) mod audit;
 pub(crate) mod certs;
 pub(crate) mod encryption;
 pub(crate) mod key;
+pub(crate) mod key_import;
 pub(crate) mod kms;
 pub(crate) mod login;

@@ -1,0 +1,149 @@
+//! `atoll import`: migrates buckets and users from another S3 store (decision 0145).
+
+mod iam;
+mod policy;
+mod report;
+mod settings;
+mod start;
+mod zip;
+
+use std::time::Duration;
+
+use atoll_client::admin::imports::{Import, StartImport};
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use crate::client::{Client, ClientError};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use report::{Report, WaitArgs};
+
+/// Timeout of one request. Starting an import waits for the source and for all regions.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Subcommands of `import`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ImportCommand {
+    /// Copy buckets with their settings and all versions, while applications already use Atoll
+    #[command(after_help = "Example:
+  atoll import start https://minio.example.com:9000 photos invoices --source-key minioadmin
+
+The import runs in the cluster, and continues if this command is interrupted.")]
+    Start(start::StartArgs),
+    /// Create access keys for the users and service accounts of MinIO, with their IDs and secrets
+    #[command(after_help = "Example:
+  mc admin cluster iam export old
+  atoll import iam old-iam-info.zip --root-user minioadmin")]
+    Iam(iam::IamArgs),
+    /// Show the progress of imports; exits with 1 if one has failed
+    #[command(alias = "list")]
+    Status {
+        #[command(flatten)]
+        selection: Selection,
+        /// Wait until the imports have succeeded or failed
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Copy the changes since the previous run, and retry its failures
+    Repeat {
+        #[command(flatten)]
+        selection: Selection,
+        /// Delete imported versions that the source no longer has
+        #[arg(long)]
+        prune: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Detach successful imports from their source, delete its credentials and resume lifecycle rules
+    Finish(Selection),
+    /// Detach incomplete imports; Atoll stops serving the objects that it has not copied
+    Cancel {
+        /// Buckets, as NAME or TENANT/NAME
+        #[arg(value_name = "BUCKET", required = true)]
+        buckets: Vec<String>,
+    },
+}
+
+/// The imports to which a command applies.
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// Buckets, as NAME or TENANT/NAME [default: all imports]
+    #[arg(value_name = "BUCKET")]
+    buckets: Vec<String>,
+}
+
+impl Selection {
+    async fn imports(&self, client: &Client, context: &Context) -> Result<Vec<Import>, ClientError> {
+        let mut imports = Vec::new();
+        for bucket in &self.buckets {
+            imports.push(client.import(bucket).await?);
+        }
+        if self.buckets.is_empty() {
+            imports = client.imports().await?.imports;
+            if context.connection.options.placement.is_none() {
+                let (_, list) = client.placements().await?;
+                for placement in list.placements {
+                    imports.extend(
+                        client
+                            .in_placement(Some(placement.name.as_str()))
+                            .imports()
+                            .await?
+                            .imports,
+                    );
+                }
+            }
+        }
+        Ok(imports)
+    }
+}
+
+/// Runs `import`.
+pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+    let node = context.connection.nodes().swap_remove(0);
+    let client = Client::with_timeout(node, &context.connection.options, REQUEST_TIMEOUT)?;
+    let mut report = Report::default();
+    let (selection, force) = match command {
+        ImportCommand::Start(args) => return Box::pin(start::run(&args, &client, context)).await,
+        ImportCommand::Iam(args) => return iam::run(&args, context).await,
+        ImportCommand::Status { selection, wait } => {
+            report.imports = selection.imports(&client, context).await?;
+            return report
+                .conclude(&WaitArgs { no_wait: !wait }, &client, context)
+                .await;
+        }
+        ImportCommand::Repeat {
+            selection,
+            prune,
+            wait,
+        } => {
+            let imports = selection.imports(&client, context).await?;
+            if imports.is_empty() {
+                return Err(CliError::Input(
+                    "there is no import to repeat: run `atoll import start`".to_owned(),
+                ));
+            }
+            let start = StartImport { source: None, prune };
+            for Import { bucket, .. } in imports {
+                report.record(
+                    &bucket,
+                    client.start_import(&bucket, &start).await.map_err(CliError::from),
+                );
+            }
+            return report.conclude(&wait, &client, context).await;
+        }
+        ImportCommand::Finish(selection) => (selection, false),
+        ImportCommand::Cancel { buckets } => (Selection { buckets }, true),
+    };
+    let mut detached = Vec::new();
+    for Import { bucket, .. } in selection.imports(&client, context).await? {
+        match client.finish_import(&bucket, force).await {
+            Ok(()) => {
+                note(&format!("{bucket} no longer uses its source"));
+                detached.push(bucket);
+            }
+            Err(error) => report.record(&bucket, Err(error.into())),
+        }
+    }
+    context.show_if_json(&json!({"detached": detached, "errors": report.errors}))?;
+    Ok(report.errors.is_empty().into())
+}

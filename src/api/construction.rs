@@ -6,7 +6,6 @@ use std::time::Duration;
 use atoll_cluster::EngineState;
 use atoll_coordinator::Coordinator;
 use atoll_coordinator::consistency::RemoteLookups;
-use atoll_core::config::PlainHttp;
 use atoll_core::config::{Api, ClusterConfig, PlainHttp};
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::SystemTime;
 
 use atoll_auth::AuthKey;
-use atoll_core::config::{ClusterConfig, Setting, Settings};
+use atoll_core::config::{Api, ClusterConfig, PublicUrl, Setting, Settings};
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use atoll_net::certificates::{CertificateDir, NodeName, OnlineCa, ensure_certificates};
 use atoll_runtime::env::{Entropy as _, SystemEntropy};
@@ -42,6 +42,26 @@ pub(super) struct SetupArgs {
     plain_http: Option<String>,
 }
 
+/// Returns the certificate names for the public URLs and the websites.
+fn public_hosts(config: &ClusterConfig) -> Vec<String> {
+    let endpoints = config
+        .all_public_urls(Api::Http)
+        .chain(config.all_public_urls(Api::S3));
+    let mut hosts: Vec<String> = endpoints.map(|url| url.host().replace(['[', ']'], "")).collect();
+    let bases = config
+        .all_public_urls(Api::S3)
+        .chain(config.all_public_urls(Api::Website));
+    let is_domain = |host: &&str| host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
+    hosts.extend(
+        bases
+            .map(PublicUrl::host)
+            .filter(is_domain)
+            .map(|host| format!("*.{host}")),
+    );
+    hosts.extend(config.website_domains.keys().cloned());
+    hosts
+}
+
 impl SetupArgs {
     /// Creates or updates the files in `dir`, which the caller must have locked.
     pub(super) async fn prepare(
@@ -74,7 +94,7 @@ impl SetupArgs {
         ensure_certificates(
             &CertificateDir::new(dir.certs()),
             name,
-            &addresses.hosts(),
+            &[addresses.hosts(), public_hosts(&config)].concat(),
             SystemTime::now(),
         )?;
         dir.save(&state)?;

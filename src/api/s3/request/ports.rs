@@ -13,6 +13,7 @@ use crate::body::RequestBody;
 use crate::problem::{Code, Problem};
 use crate::s3::S3Port;
 use crate::s3::protocol::errors;
+use crate::s3::request::hosts::Addressing;
 use crate::s3::security::guard;
 use crate::s3::security::signature::SignatureKind;
 use crate::state::ApiSettings;
@@ -30,7 +31,12 @@ pub(crate) fn intercept(
             let settings = Arc::clone(&api.s3.settings);
             return Box::pin(async move { Ok(wrong_port(&settings, head, body).await) });
         }
-    } else if let Some(probe) = equivalent_probe(&head) {
+    } else if let Some(probe) = equivalent_probe(&head)
+        && matches!(
+            Addressing::of(&api.s3, &head.headers),
+            Addressing::PathStyle | Addressing::Unlisted(_)
+        )
+    {
         // In MinIO, success means that the node can be stopped safely, which no probe determines.
         if guard::parameter(&head, "maintenance").is_some_and(|value| value == "true") {
             let detail = "maintenance=true is not supported: check the failure tolerance with `atoll status` \
@@ -64,6 +70,9 @@ async fn wrong_port(settings: &ApiSettings, head: Parts, body: Body) -> Response
         .await;
     // The client is not authenticated, so the node's host name is not revealed.
     let advice = match settings.s3_url.as_deref().and_then(|url| url.rsplit_once(':')) {
+        Some((_, port)) if port.parse::<u16>().is_err() => {
+            "set the client's endpoint to the URL in public_url.s3".to_owned()
+        }
         Some((_, port)) => format!("set the client's endpoint to the S3 port, which is {port} on this node"),
         None => "set this node's `s3` address in regions.toml, and use that as the endpoint".to_owned(),
     };

@@ -1,6 +1,6 @@
 //! Commands that run nodes or inspect their data directories.
 
-mod addresses;
+pub(crate) mod addresses;
 mod banner;
 pub(crate) mod config_location;
 pub(crate) mod directory;

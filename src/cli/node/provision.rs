@@ -70,6 +70,8 @@ pub(super) struct AdminKey {
 pub(super) struct Provisioning {
     pub(super) key: Option<AdminKey>,
     buckets: Vec<InitialBucket>,
+    /// Whether the cluster may still have to be restored from a backup.
+    pub(super) awaits_restore: bool,
 }
 
 #[derive(Clone)]
@@ -115,7 +117,11 @@ impl ProvisionArgs {
             names.filter(|name| !name.is_empty()).map(parse_bucket).collect();
         let buckets =
             buckets.map_err(|error| CliError::Usage(format!("--buckets or ATOLL_BUCKETS: {error}")))?;
-        Ok(Provisioning { key, buckets })
+        Ok(Provisioning {
+            key,
+            buckets,
+            awaits_restore: false,
+        })
     }
 }
 
@@ -162,6 +168,11 @@ impl Provisioning {
 
     /// Creates the resources. Retries for as long as the node is unavailable.
     pub(super) async fn apply(self, api: LocalApi, dir: Option<NodeDirectory>) -> Result<(), CliError> {
+        if self.awaits_restore && (self.key.is_some() || !self.buckets.is_empty()) {
+            // Reads fail until the restore has finished. New resources would conflict with restored ones.
+            api.send(Method::GET, "/v1/data/default/registers/restored", "")
+                .await?;
+        }
         let state = dir.as_ref().map(NodeDirectory::state).transpose()?.flatten();
         if let Some(key) = &self.key {
             api.replace_key(key, state.and_then(|state| state.access_key))

@@ -30,6 +30,8 @@ use crate::output::print_line;
 /// Time for which clients wait while the initial key and buckets are created. The creation then
 /// continues in the background, so that a node that cannot write is still open to its operator.
 const PROVISION_TIMEOUT: Duration = Duration::from_secs(20);
+/// Shorter than a client's timeout, because the operator must connect to start the restore.
+const PROVISION_TIMEOUT_BEFORE_RESTORE: Duration = Duration::from_secs(3);
 
 /// Arguments of `atoll serve`.
 #[derive(Debug, Args)]
@@ -277,10 +279,16 @@ async fn start(
     config: &ClusterConfig,
     options: NodeOptions,
     file: &Arc<ConfigFile>,
-    provisioning: Provisioning,
+    mut provisioning: Provisioning,
     dir: Option<NodeDirectory>,
 ) -> Result<Node, Box<dyn Error>> {
     let auth_key = options.certificates.join(atoll_auth::FILE_NAME);
+    provisioning.awaits_restore = config.backups.iter().any(|backup| backup.restore_required);
+    let limit = if provisioning.awaits_restore {
+        PROVISION_TIMEOUT_BEFORE_RESTORE
+    } else {
+        PROVISION_TIMEOUT
+    };
     let (sender, mut outcome) = tokio::sync::oneshot::channel::<Result<(), CliError>>();
     let hook: BeforeServing = Box::new(move |server| {
         let task = tokio::spawn(async move {
@@ -290,7 +298,7 @@ async fn start(
             }
         });
         Box::pin(async move {
-            let _ = tokio::time::timeout(PROVISION_TIMEOUT, task).await;
+            let _ = tokio::time::timeout(limit, task).await;
         })
     });
     let node = Node::start_with(config, options, Arc::<ConfigFile>::clone(file), Some(hook)).await?;

@@ -169,7 +169,7 @@ def concurrent_starts(machine):
 def disaster(machine):
     key_file = machine.sandbox.file("backup.key", os.urandom(32).hex())
     root_key = machine.home / "root.key"
-    machine.cli("encryption", "keygen", root_key)
+    machine.cli("encryption", "new-key", root_key)
     env = {"ATOLL_ACCESS_KEY": "admin", "ATOLL_SECRET_KEY": "admin-secret", "ATOLL_BUCKETS": "photos"}
     machine.start(
         *machine.ports, "--set", f"backup.main.target={machine.home}/backup", ATOLL_BACKUP__MAIN__REGION="main",

@@ -8,7 +8,9 @@ use std::time::SystemTime;
 
 use atoll_core::config::{BackupLocation, ClusterConfig, RootKeyConfig};
 use atoll_core::model::ids::BackupName;
-use atoll_net::certificates::{CertificateDir, Overwrite, Validity, create_ca};
+use atoll_net::certificates::{
+    CertificateDir, DueCertificate, NodeName, OnlineCa, Overwrite, Validity, create_ca, ensure_certificates,
+};
 use atoll_node::add_root_key;
 use clap::Args;
 use data_encoding::BASE64;
@@ -16,6 +18,7 @@ use toml::{Table, Value};
 
 use super::{AUTH_KEY, RecoverySecrets, Summary, absolute, file_options, invalid, read_text};
 use crate::error::CliError;
+use crate::node::addresses::Addresses;
 
 /// The defaults of `atoll certs`.
 const CA_DAYS: u32 = 3650;
@@ -65,7 +68,11 @@ pub(super) async fn run(args: &UnpackArgs) -> Result<Summary, CliError> {
     for (name, contents) in &secrets.files {
         write(&dir, name, &BASE64.decode(contents.as_bytes()).map_err(invalid)?)?;
     }
-    issue_certificates(&cluster, &dir)?;
+    if had_online_ca(&dir) {
+        issue_renewable_certificates(&cluster, &dir, &mut summary)?;
+    } else {
+        issue_certificates(&cluster, &dir)?;
+    }
     create_root_keys(&cluster, &dir, &mut summary).await?;
     describe(&cluster, &dir, &mut summary);
     if let Some(sinks) = sinks {
@@ -202,6 +209,42 @@ fn issue_certificates(cluster: &ClusterConfig, dir: &Path) -> Result<(), CliErro
     Ok(())
 }
 
+/// Returns whether the lost cluster renewed its own certificates, as with `atoll serve DIR`.
+fn had_online_ca(dir: &Path) -> bool {
+    DueCertificate::is_renewable(&dir.join("original-ca.pem"))
+}
+
+/// Like [`issue_certificates`], but with an online CA, which supports renewals and invitations.
+fn issue_renewable_certificates(
+    cluster: &ClusterConfig,
+    dir: &Path,
+    summary: &mut Summary,
+) -> Result<(), CliError> {
+    let certs = CertificateDir::new(dir.join("certs"));
+    OnlineCa::create(&certs, cluster.cluster).map_err(invalid)?;
+    let (https, https_key) = certs.https();
+    // Only the lost CA could renew this certificate.
+    if DueCertificate::is_renewable(&https) {
+        for path in [https, https_key] {
+            fs::remove_file(&path).map_err(|error| CliError::file("remove", &path, error))?;
+        }
+        summary.messages.push(format!(
+            "HTTPS clients must trust the new CA in {}",
+            certs.ca_certificate().display()
+        ));
+    }
+    for (region, node) in cluster.nodes() {
+        let name = NodeName {
+            cluster: cluster.cluster,
+            region: region.id,
+            node: node.id,
+        };
+        ensure_certificates(&certs, name, &Addresses::of(node).hosts(), SystemTime::now())
+            .map_err(invalid)?;
+    }
+    Ok(())
+}
+
 async fn create_root_keys(
     cluster: &ClusterConfig,
     dir: &Path,
@@ -229,6 +272,7 @@ fn describe(cluster: &ClusterConfig, dir: &Path, summary: &mut Summary) {
     let login = auth_key
         .exists()
         .then(|| format!(" --auth-key {}", auth_key.display()));
+    let is_node_directory = had_online_ca(dir);
     let dir = dir.display();
     summary.messages.push(format!(
         "wrote the configuration, certificates and secrets of cluster {} to {dir}",
@@ -244,6 +288,21 @@ fn describe(cluster: &ClusterConfig, dir: &Path, summary: &mut Summary) {
             "backup {} {verb} {}",
             backup.name, backup.target.location
         ));
+    }
+    if is_node_directory {
+        if cluster.nodes().count() > 1 {
+            let advice = "check the addresses in regions.toml, and copy the directory to each node, without the \
+                 keys of other nodes, regions and placements";
+            summary.messages.push(advice.to_owned());
+        }
+        let starts = cluster
+            .nodes()
+            .map(|(_, node)| format!("next: atoll serve {dir} --node {}", node.id));
+        summary.messages.extend(starts);
+        summary
+            .messages
+            .push("then, once: atoll backup restore --all".to_owned());
+        return;
     }
     summary.messages.extend([
         "copy the directory to each node, without ca.key and the keys of other nodes, regions and placements".to_owned(),

@@ -152,6 +152,7 @@ impl EngineApiParts<'_> {
             feeds: Arc::clone(&self.services.feeds),
             sinks: Arc::clone(&self.services.sinks),
             node_admin: Arc::clone(node_admin),
+            enroller: self.services.enroller.clone(),
             replication_admin: Arc::clone(&self.services.replication_admin),
             surveyor: Arc::clone(&node_admin.surveyor),
             encryption: node_admin.encryption.clone(),

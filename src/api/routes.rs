@@ -19,6 +19,7 @@ fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
         cluster::storage::ENDPOINTS,
         cluster::quarantine::ENDPOINTS,
         cluster::upgrade::ENDPOINTS,
+        cluster::invites::ENDPOINTS,
         cluster::encryption::ENDPOINTS,
         cluster::configuration::ENDPOINTS,
         cluster::regions::ENDPOINTS,

@@ -31,6 +31,7 @@ use atoll_services::admin::{
 use atoll_services::backup::{BackupService, Jobs};
 use atoll_services::cdc::feed::Feeds;
 use atoll_services::cdc::sink::SinkService;
+use atoll_services::join::Enroller;
 use atoll_services::merge_handlers::MergeHandlers;
 use atoll_services::redaction::ErasureService;
 use bytes::Bytes;
@@ -169,6 +170,7 @@ pub struct ClusterApi {
     pub feeds: Arc<Feeds>,
     pub sinks: Arc<SinkService>,
     pub node_admin: Arc<NodeAdmin>,
+    pub(crate) enroller: Option<Arc<Enroller>>,
     pub replication_admin: Arc<ReplicationAdmin>,
     pub(crate) surveyor: Arc<DurabilitySurveyor>,
     pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,

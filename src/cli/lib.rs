@@ -88,7 +88,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::client_command::Context;
-use crate::commands::cluster::{config, link, nodes, placement, region, upgrade};
+use crate::commands::cluster::{config, invite, link, nodes, placement, region, upgrade};
 use crate::commands::data::records::RecordCommand;
 use crate::commands::data::{
     batch, conflicts, consumer, erase, export, handler, keys, load, namespace, sink, watch,
@@ -217,6 +217,8 @@ pub(crate) enum ClientCommand {
     /// Show or change the regions of the cluster
     #[command(subcommand)]
     Region(region::RegionCommand),
+    /// Create a token with which a new node or region joins the cluster
+    Invite(invite::InviteArgs),
     /// Show the progress of a rolling upgrade, or finalize it
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
@@ -288,6 +290,7 @@ impl ClientCommand {
             Self::Conflicts(args) => conflicts::run(args, context).await,
             Self::Link(command) => link::run(command, context).await,
             Self::Region(command) => region::run(command, context).await,
+            Self::Invite(args) => invite::run(args, context).await,
             Self::Upgrade(command) => upgrade::run(command, context).await,
             Self::Placement(command) => placement::run(command, context).await,
             Self::Node(command) => nodes::run(command, context).await,

@@ -6,7 +6,7 @@
 //! explicitly. Once it has verified the certificate and reserved a queue slot, it opens and
 //! finishes an empty unidirectional stream.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use atoll_core::model::ids::ClusterName;
@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::cap::Caps;
 use super::connection::QuicConnection;
+use super::join::{self, JoinCall};
 use super::permits::HandshakePermits;
 use super::reasons::link_error;
 use super::rejections::HandshakeRejections;
@@ -38,6 +39,8 @@ pub(super) struct HandshakeAcceptor {
     /// Limits the number of concurrent handshakes.
     pub(super) permits: Arc<HandshakePermits>,
     pub(super) caps: Arc<Caps>,
+    /// Queue of join requests. Empty if the node does not accept them.
+    pub(super) joins: Arc<OnceLock<mpsc::Sender<JoinCall>>>,
 }
 
 impl HandshakeAcceptor {
@@ -64,7 +67,18 @@ impl HandshakeAcceptor {
             incoming.refuse();
             return;
         };
-        tokio::spawn(self.clone().handshake(incoming, permit));
+        if !join::is_join(&incoming) {
+            tokio::spawn(self.clone().handshake(incoming, permit));
+        } else if let Some(calls) = self.joins.get() {
+            tokio::spawn(join::serve(
+                incoming,
+                Arc::clone(&self.trust),
+                calls.clone(),
+                permit,
+            ));
+        } else {
+            incoming.refuse();
+        }
     }
 
     async fn handshake(self, incoming: Incoming, _permit: OwnedSemaphorePermit) {

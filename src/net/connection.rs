@@ -107,7 +107,7 @@ impl Connection for QuicConnection {
     }
 }
 
-fn peer_certificates(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
+pub(super) fn peer_certificates(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
     let presented = connection.peer_identity();
     let certificates =
         presented.and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());

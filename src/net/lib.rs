@@ -17,6 +17,7 @@
 //! - `cap`, `send_buffer`, `congestion`: bandwidth and priorities (decisions 0108 and 0113).
 //! - `certificates`, `tls`, `trust`: issuing, loading and reloading certificates (decision 0026).
 //! - `https`: connections for HTTP clients.
+//! - `join`: the requests of nodes that have no certificate yet (decision 0139).
 //!
 //! # Invariants
 //!
@@ -35,6 +36,7 @@ pub mod certificates;
 pub mod https;
 #[doc(hidden)]
 pub mod internals;
+pub mod join;
 mod tls;
 
 mod accept;

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -23,6 +23,7 @@ use super::cap::Caps;
 use super::certificates::NodeCertificates;
 use super::connection::QuicConnection;
 use super::dial::QuicDialer;
+use super::join::{JoinCall, JoinCalls};
 use super::permits::HandshakePermits;
 use super::rejections::HandshakeRejections;
 use super::socket::enlarge_buffers;
@@ -41,6 +42,7 @@ pub struct QuicNetwork {
     accepted: Mutex<mpsc::Receiver<Arc<QuicConnection>>>,
     #[cfg(any(test, feature = "testing"))]
     rejections: Arc<HandshakeRejections>,
+    joins: Arc<OnceLock<mpsc::Sender<JoinCall>>>,
     buffer_warning: Option<Condition>,
     stopped: CancellationToken,
     supervisor: Supervisor,
@@ -85,6 +87,7 @@ impl QuicNetwork {
         let rejections = Arc::new(HandshakeRejections::default());
         let permits = Arc::new(HandshakePermits::default());
         let caps = Arc::new(Caps::default());
+        let joins = Arc::new(OnceLock::new());
         let acceptor = HandshakeAcceptor {
             cluster,
             timeout: config.dial_timeout,
@@ -93,6 +96,7 @@ impl QuicNetwork {
             rejections: Arc::clone(&rejections),
             permits: Arc::clone(&permits),
             caps: Arc::clone(&caps),
+            joins: Arc::clone(&joins),
         };
         for (index, endpoint) in listening.iter().enumerate() {
             let mut spec = Spec::new("acceptor").critical();
@@ -116,10 +120,19 @@ impl QuicNetwork {
             accepted: Mutex::new(accepted),
             #[cfg(any(test, feature = "testing"))]
             rejections,
+            joins,
             buffer_warning,
             stopped: CancellationToken::new(),
             supervisor,
         })
+    }
+
+    /// Starts accepting the requests of joining nodes. Only the first call has an effect.
+    #[must_use]
+    pub fn accept_joins(&self) -> JoinCalls {
+        let (sender, receiver) = mpsc::channel(limits::HANDSHAKES_MAX);
+        let _ = self.joins.set(sender);
+        Arc::new(Mutex::new(receiver))
     }
 
     /// Returns the bound address, including the assigned port if port 0 was requested.

@@ -85,6 +85,11 @@ impl Trust {
         self.state.lock().client.clone()
     }
 
+    /// Reads the certificates in use.
+    pub(super) fn with_certificates<T>(&self, read: impl FnOnce(&NodeCertificates) -> T) -> T {
+        read(&self.state.lock().certificates)
+    }
+
     /// Returns this node's identity.
     pub(super) fn identity(&self) -> PeerIdentity {
         self.state.lock().certificates.identity.clone()

@@ -12,11 +12,15 @@ use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_net::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
 use atoll_runtime::env::error_chain;
 use atoll_services::admin::{ConfigProvider, ConfigurationView, ReloadMode};
+use atoll_services::join::SharedStore;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Number of hexadecimal digits in the version of a configuration.
 const VERSION_DIGITS: usize = 12;
+
+const RESTART_ADVICE: &str =
+    "[https], [storage] or [encryption] has changed, but is read only at startup: restart this node";
 
 /// Callback that rereads the configuration.
 pub type LoadConfig = Box<dyn Fn() -> Result<Settings, ConfigError> + Send + Sync>;
@@ -33,6 +37,8 @@ struct State {
     since: SystemTime,
     pending: Option<PendingConfig>,
     error: Option<String>,
+    /// Whether the cluster has changed settings that are read only at startup.
+    needs_restart: bool,
 }
 
 /// A validated configuration that has not been applied yet.
@@ -50,6 +56,7 @@ pub struct ConfigFile {
     region: RegionId,
     node: NodeId,
     load: LoadConfig,
+    shared: Option<Arc<SharedStore>>,
     certificates: CertificateFiles,
     auth_key: PathBuf,
     state: Mutex<State>,
@@ -63,6 +70,16 @@ pub fn version_of(config: &ClusterConfig) -> String {
     hash.to_hex()[..VERSION_DIGITS].to_owned()
 }
 
+/// Reverts the settings that are read only at startup, so that they do not block the cluster's other
+/// changes. Returns whether any of these settings differed.
+fn keep_startup_settings(next: &mut ClusterConfig, active: &ClusterConfig) -> bool {
+    let wanted = next.clone();
+    next.https.clone_from(&active.https);
+    next.storage.clone_from(&active.storage);
+    next.encryption.clone_from(&active.encryption);
+    *next != wanted
+}
+
 impl ConfigFile {
     /// Tracks the configuration that a node starts with. `dir` contains the certificates and
     /// `auth.key`.
@@ -72,10 +89,18 @@ impl ConfigFile {
         node: NodeId,
         dir: &Path,
         load: LoadConfig,
+        shared: Option<Arc<SharedStore>>,
     ) -> Arc<Self> {
         let certificates = CertificateDir::new(dir).node(node);
         let auth_key = dir.join(atoll_auth::FILE_NAME);
-        let Settings { config, entries, .. } = settings;
+        let Settings {
+            config,
+            entries,
+            text,
+        } = settings;
+        if let Some(store) = &shared {
+            store.set_first_text(text);
+        }
         let state = State {
             entries,
             version: version_of(&config),
@@ -89,11 +114,13 @@ impl ConfigFile {
             since: SystemTime::now(),
             pending: None,
             error: None,
+            needs_restart: false,
         };
         Arc::new(Self {
             region,
             node,
             load,
+            shared,
             certificates,
             auth_key,
             state: Mutex::new(state),
@@ -167,7 +194,20 @@ impl ConfigFile {
     }
 
     fn try_reload(&self, members: &[String], mode: ReloadMode) -> Result<(), String> {
-        let Settings { config, entries, .. } = (self.load)().map_err(|error| error_chain(&error))?;
+        let shared = self.shared.as_ref().filter(|store| store.revision() > 0);
+        if shared.is_some_and(|store| store.is_file_edited()) {
+            return Err(
+                "regions.toml was edited, but this node receives that file from the cluster: \
+                        run `atoll config apply` with the file to change all nodes, or undo the edit"
+                    .to_owned(),
+            );
+        }
+        let Settings {
+            mut config,
+            entries,
+            text,
+        } = (self.load)().map_err(|error| error_chain(&error))?;
+        let needs_restart = shared.is_some() && keep_startup_settings(&mut config, &self.state.lock().config);
         self.check_new_secret_files(&config)?;
         let local = NodeName {
             cluster: config.cluster,
@@ -197,6 +237,10 @@ impl ConfigFile {
             .config
             .validate_reload(&config, self.region, self.node, members);
         validation.map_err(|error| error.to_string())?;
+        state.needs_restart = needs_restart;
+        if let Some(store) = &self.shared {
+            store.set_first_text(text);
+        }
         let version = version_of(&config);
         // Skip the reload if nothing has changed.
         if mode == ReloadMode::NewIncarnation
@@ -222,13 +266,20 @@ impl ConfigFile {
 }
 
 impl ConfigProvider for ConfigFile {
+    fn shared(&self) -> Option<Arc<SharedStore>> {
+        self.shared.clone()
+    }
+
     fn view(&self) -> ConfigurationView {
         let state = self.state.lock();
         ConfigurationView {
             version: state.version.clone(),
             since: state.since,
             next: state.pending.as_ref().map(|next| next.version.clone()),
-            error: state.error.clone(),
+            error: state
+                .error
+                .clone()
+                .or_else(|| state.needs_restart.then(|| RESTART_ADVICE.to_owned())),
             settings: state.entries.clone(),
         }
     }

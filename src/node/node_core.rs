@@ -10,6 +10,7 @@ use atoll_coordinator::request::Executor;
 use atoll_coordinator::routing::PlacementRouter;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::RequestError;
+use atoll_net::QuicNetwork;
 use atoll_objects::ObjectLayer;
 use atoll_replication::partition::PartitionHandle;
 use atoll_services::admin::{ConfigurationView, ReloadMode};
@@ -162,6 +163,13 @@ impl NodeCore {
     /// Returns the global engine's services.
     pub fn services(&self) -> &ServiceLayer {
         &self.global.components.services
+    }
+
+    /// Handles the requests of joining nodes, if the cluster accepts invites.
+    pub(crate) fn accept_joins(&self, network: &QuicNetwork) {
+        if let Some(enroller) = &self.services().enroller {
+            Arc::clone(enroller).serve(network.accept_joins(), &self.global.subtrees().coordinator);
+        }
     }
 
     /// Reloads the configuration.

@@ -23,6 +23,7 @@ use atoll_runtime::env::Stream;
 use atoll_runtime::telemetry::{NodeCounters, Violation, Violations};
 use atoll_services::admin::{BandwidthAllocator, DepartureSurvey, Inspector, Inventory, exposure};
 use atoll_services::cdc::RegionLog;
+use atoll_services::join::Enroller;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
@@ -36,6 +37,7 @@ pub(crate) struct PeerHandler {
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) confirmations: Arc<Confirmations>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
+    pub(crate) enroller: Option<Arc<Enroller>>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) forwarded: Arc<ForwardedExecutor>,
     pub(crate) frontiers: Arc<Frontiers>,
@@ -76,6 +78,15 @@ impl PeerHandler {
             Box::pin(ChunkReads::new(&self.chunk_replicator).fetch_for(from.region, id)).await;
         }
         self.local_chunks.handle_chunk_request(from, request).await
+    }
+
+    async fn exchange_config(&self, from: PeerNode, state: &[u8]) -> Bytes {
+        calls::ExchangeConfig::respond(&match &self.enroller {
+            Some(enroller) => enroller.shared.on_exchange(from, state).await,
+            None => Err(RequestError::Conflict(
+                "this node has its own regions.toml".to_owned(),
+            )),
+        })
     }
 
     async fn replicate(&self, writer: &PeerNode, ids: &[ChunkId]) -> RpcResult<()> {
@@ -168,6 +179,7 @@ impl PeerRequestHandler for PeerHandler {
                 PeerRequest::Replicate(ids) => {
                     calls::ReplicateChunks::respond(&self.replicate(&from, &ids).await)
                 }
+                PeerRequest::SharedConfig(state) => Box::pin(self.exchange_config(from, &state)).await,
                 PeerRequest::Chunks(request) => self.serve_chunks(&from, request).await,
                 PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(request)).await,
                 PeerRequest::Packs(request) => Box::pin(self.pack_region.handle(*request)).await,

@@ -454,6 +454,7 @@ impl NodeResources {
             network.shutdown().await;
         }
         let core = started?;
+        core.accept_joins(&network);
         if let Some(dev_cluster) = &self.options.dev_cluster {
             dev_cluster.register(&core.http_service());
         }

@@ -31,6 +31,7 @@ use crate::cdc::RegionLog;
 use crate::cdc::feed::Feeds;
 use crate::cdc::sink::{SinkConnector, SinkService};
 use crate::cluster_metadata::ClusterMetadata;
+use crate::join::{self, Enroller, SharedConfig};
 use crate::redaction::{self, Deleter, ErasurePurger, ErasureRecords, ErasureService, Repeater};
 
 /// The dependencies of the services, other than the lower layers of their engine.
@@ -65,6 +66,8 @@ pub struct ServiceLayer {
     pub departure_survey: Arc<DepartureSurvey>,
     pub surveyor: Arc<DurabilitySurveyor>,
     pub node_admin: Arc<NodeAdmin>,
+    /// `None` in a placement engine, and if operators maintain the configuration file.
+    pub enroller: Option<Arc<Enroller>>,
     pub region_admin: Arc<RegionAdmin>,
     pub placement_admin: Arc<PlacementAdmin>,
     pub replication_admin: Arc<ReplicationAdmin>,
@@ -160,6 +163,7 @@ impl ServiceLayer {
             inventory,
             departure_survey,
             surveyor,
+            enroller: enroller(node, coordinator, &node_admin),
             node_admin,
             region_admin,
             placement_admin,
@@ -188,6 +192,9 @@ impl ServiceLayer {
         Arc::clone(&self.usage_refresher).start(supervisor);
         Arc::clone(&self.dropped_data).start(supervisor);
         DurabilityMonitor::start(Arc::clone(&self.surveyor), supervisor);
+        if let Some(enroller) = &self.enroller {
+            join::start_workers(&enroller.shared, supervisor);
+        }
     }
 
     /// Starts the workers that carry out erasures.
@@ -337,4 +344,19 @@ fn erasure_service(
         replicas: Arc::clone(&coordinator.replicas),
         writer: Arc::clone(&coordinator.writer),
     })
+}
+
+fn enroller(
+    node: &EngineState,
+    coordinator: &Coordinator,
+    node_admin: &Arc<NodeAdmin>,
+) -> Option<Arc<Enroller>> {
+    let store = node_admin
+        .configuration
+        .shared()
+        .filter(|_| node.scope.placement.is_none())?;
+    let membership = Arc::clone(&coordinator.membership);
+    let node_admin = Arc::clone(node_admin);
+    let shared = component!(SharedConfig: node.{identity, peers}, membership, node_admin, store);
+    Some(component!(Enroller: node.{clock, audit}, shared))
 }

@@ -61,6 +61,7 @@ mod construction;
 #[doc(hidden)]
 pub mod internals;
 pub mod jobs;
+pub mod join;
 pub mod merge_handlers;
 pub mod redaction;
 

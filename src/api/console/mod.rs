@@ -51,6 +51,7 @@ pub static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "record.js",
         "records.js",
         "regions.js",
+        "invites.js",
         "s3.js",
         "sharing.js",
         "storage.js",

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use atoll_core::config::{ConfigError, Setting, Settings};
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use atoll_net::certificates::{Overwrite, write_atomic};
+use atoll_services::join::SharedStore;
 use atoll_storage::permissions;
 use serde::{Deserialize, Serialize};
 
@@ -210,6 +211,29 @@ impl NodeDirectory {
             let _ = sync_directory(parent);
         }
         write_private(&self.0.join(FIRST_START_MARKER), "")
+    }
+
+    /// Deletes the configuration and the secrets of a first start that has not completed.
+    pub(super) fn remove_generated_files(&self) -> Result<(), CliError> {
+        let results = [
+            fs::remove_file(self.0.join(SharedStore::FILE_NAME)),
+            fs::remove_file(self.config()),
+            fs::remove_dir_all(self.certs()),
+        ];
+        let error = results
+            .into_iter()
+            .filter_map(Result::err)
+            .find(|error| error.kind() != io::ErrorKind::NotFound);
+        error.map_or(Ok(()), |error| Err(self.access_error(error)))
+    }
+
+    /// Reverts a first start that has not completed. The process must exit afterward.
+    pub(super) fn cancel_first_start(&self) -> Result<(), CliError> {
+        self.remove_generated_files()?;
+        for name in [FIRST_START_MARKER, LOCK_FILE] {
+            fs::remove_file(self.0.join(name)).map_err(|error| self.access_error(error))?;
+        }
+        Ok(())
     }
 
     /// Rejects a directory that may hold data, which an empty cluster would appear to have lost.

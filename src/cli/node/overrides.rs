@@ -20,7 +20,7 @@ pub(crate) struct OverrideArgs {
     set: Vec<Setting>,
 }
 
-fn parse_assignment(text: &str) -> Result<Setting, &'static str> {
+pub(crate) fn parse_assignment(text: &str) -> Result<Setting, &'static str> {
     let (key, value) = text
         .split_once('=')
         .ok_or("use KEY=VALUE, such as http.drain_ms=5s")?;

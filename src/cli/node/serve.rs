@@ -11,20 +11,21 @@ use std::time::Duration;
 use atoll_core::config::{ClusterConfig, ConfigError, HostPort, HostPortError, PlainHttp, Setting, Settings};
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
 use atoll_node::{BeforeServing, ConfigFile, Node, NodeOptions, StartError};
-use atoll_runtime::env::error_chain;
+use atoll_runtime::env::{SystemClock, error_chain};
 use atoll_services::admin::ReloadMode;
+use atoll_services::join::SharedStore;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
 use crate::error::CliError;
 use crate::node::banner::banner;
 use crate::node::directory::NodeDirectory;
-use crate::node::local;
 use crate::node::overrides::OverrideArgs;
 use crate::node::provision::{LocalApi, ProvisionArgs, Provisioning};
 use crate::node::setup::SetupArgs;
 use crate::node::signals::{ProcessSignals, ServerSignal};
 use crate::node::telemetry::TelemetryArgs;
+use crate::node::{local, shared};
 use crate::output::print_line;
 
 /// Time for which clients wait while the initial key and buckets are created. The creation then
@@ -124,6 +125,8 @@ struct NodeFiles {
     overrides: Vec<Setting>,
     /// `None` if the node runs with `--config` and `--data`.
     dir: Option<NodeDirectory>,
+    /// `None` if operators maintain the configuration file.
+    shared: Option<Arc<SharedStore>>,
     _lock: Option<File>,
 }
 
@@ -173,6 +176,7 @@ impl ServeArgs {
                 data: data.clone(),
                 overrides,
                 dir: None,
+                shared: None,
                 _lock: None,
             });
         }
@@ -187,8 +191,12 @@ impl ServeArgs {
             )
             .into());
         }
+        // Reject a malformed token before the directory is created.
+        self.setup.token()?;
         let lock = dir.lock().await?;
-        let state = Box::pin(self.setup.prepare(&dir, overrides)).await?;
+        let clock = SystemClock::with_offset_ms(self.clock_offset_ms);
+        let state = Box::pin(self.setup.prepare(&dir, overrides, clock)).await?;
+        let shared = shared::attach(&dir, &state)?;
         provisioning.add_first_key(&dir, &state)?;
         if let Err(error) = local::register(&dir)
             && self.dir.is_some()
@@ -203,6 +211,7 @@ impl ServeArgs {
             data: dir.data(),
             overrides: state.overrides,
             dir: Some(dir),
+            shared,
             _lock: Some(lock),
         })
     }
@@ -233,7 +242,14 @@ impl ServeArgs {
             nodes_in_process: 1,
             dev_cluster: None,
         };
-        let file = ConfigFile::new(settings, files.region, files.node, &files.certs, Box::new(load));
+        let file = ConfigFile::new(
+            settings,
+            files.region,
+            files.node,
+            &files.certs,
+            Box::new(load),
+            files.shared.clone(),
+        );
         let key = provisioning.key.clone();
         let starting = Box::pin(start(&config, options, &file, provisioning, files.dir.clone()));
         let mut node = tokio::select! {
@@ -316,7 +332,10 @@ fn load(
     peers: &[(RegionId, HostPort)],
     checked_node: Option<NodeId>,
 ) -> Result<Settings, ConfigError> {
-    let mut settings = Settings::load(&files.config, Some(files.node), &files.overrides)?;
+    let mut settings = match &files.shared {
+        Some(store) => shared::load(store, &files.config, files.node, &files.overrides)?,
+        None => Settings::load(&files.config, Some(files.node), &files.overrides)?,
+    };
     for (region, address) in peers {
         settings
             .config

@@ -9,20 +9,34 @@ use atoll_auth::AuthKey;
 use atoll_core::config::{Api, ClusterConfig, PublicUrl, Setting, Settings};
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use atoll_net::certificates::{CertificateDir, NodeName, OnlineCa, ensure_certificates};
-use atoll_runtime::env::{Entropy as _, SystemEntropy};
+use atoll_runtime::env::{Entropy as _, SystemClock, SystemEntropy};
+use atoll_services::join::{JoinToken, TokenError};
 use clap::Args;
 use toml::Table;
 
 use super::addresses::{AddressArgs, Addresses, detect_host, replace_field};
 use super::directory::{LocalEndpoint, NodeDirectory, NodeIdentity, NodeState, write_private};
+use super::join::{Joiner, check_no_interrupted_join};
 use super::local::{local_address, url_of};
+use super::shared;
 use crate::error::CliError;
 
 const DEFAULT_REGION: &str = "main";
+/// The source of a changed address until the cluster's configuration has that address.
+const NEW_ADDRESS: &str = "address options";
 
 /// The options of `atoll serve` that are saved in the node's directory.
 #[derive(Debug, Args)]
 pub(super) struct SetupArgs {
+    /// Join an existing cluster with a token from `atoll invite`; later starts can repeat the token
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "ATOLL_JOIN",
+        hide_env_values = true,
+        conflicts_with = "data"
+    )]
+    join: Option<String>,
     /// The region of this node [default: main]
     #[arg(long, value_name = "REGION", env = "ATOLL_REGION")]
     pub(super) region: Option<RegionId>,
@@ -63,21 +77,48 @@ fn public_hosts(config: &ClusterConfig) -> Vec<String> {
 }
 
 impl SetupArgs {
+    /// Parses `--join`. An empty token is an error, because a failed `atoll invite` in a script must
+    /// not result in a new cluster.
+    pub(super) fn token(&self) -> Result<Option<JoinToken>, TokenError> {
+        self.join.as_deref().map(str::parse).transpose()
+    }
+
     /// Creates or updates the files in `dir`, which the caller must have locked.
     pub(super) async fn prepare(
         &self,
         dir: &NodeDirectory,
         overrides: Vec<Setting>,
+        clock: SystemClock,
     ) -> Result<NodeState, Box<dyn Error>> {
         let detected = detect_host();
-        let mut state = match dir.state()? {
-            Some(state) => state,
-            None if dir.is_configured() => self.adopt(dir)?,
-            None => self.first_start(dir, &detected).await?,
+        let joiner = self.token()?.map(|token| Joiner {
+            token,
+            dir,
+            region: self.region,
+            node: self.node,
+            addresses: &self.addresses,
+            overrides: &overrides,
+            clock,
+        });
+        let existing = match dir.state()? {
+            None if dir.is_configured() => Some(self.adopt(dir)?),
+            state => state,
+        };
+        let mut state = match (existing, joiner) {
+            (Some(state), Some(joiner)) => {
+                Box::pin(joiner.rejoin(&state, &detected)).await?;
+                state
+            }
+            (Some(state), None) => state,
+            (None, Some(joiner)) => Box::pin(joiner.join(&detected)).await?,
+            (None, None) => self.first_start(dir, &detected)?,
         };
         check_unchanged("region", self.region, &state.region)?;
         check_unchanged("node", self.node, &state.node)?;
         self.update_overrides(&mut state, overrides);
+        if shared::open_store(dir, state.node)?.revision() > 0 {
+            shared::drop_cluster_wide(dir, &mut state);
+        }
         let config = dir.settings(&state)?.config;
         check_unchanged("cluster", self.cluster, &config.cluster)?;
         check_unchanged(
@@ -101,7 +142,8 @@ impl SetupArgs {
         Ok(state)
     }
 
-    async fn first_start(&self, dir: &NodeDirectory, detected: &str) -> Result<NodeState, Box<dyn Error>> {
+    fn first_start(&self, dir: &NodeDirectory, detected: &str) -> Result<NodeState, Box<dyn Error>> {
+        check_no_interrupted_join(dir)?;
         let addresses = self.addresses.for_new_node(detected);
         addresses.check_available()?;
         dir.begin_first_start()?;
@@ -132,7 +174,7 @@ impl SetupArgs {
             .map(|count| format!("partitions = {count}\n"))
             .unwrap_or_default();
         let text = format!(
-            "# Created by `atoll serve`. Apply changes with `atoll config reload`.\n\
+            "# Created by `atoll serve`. Change settings with `atoll config set`.\n\
              cluster = \"{cluster}\"\n{partitions}\n\
              [https]\nplain_http = \"loopback\"\n\n\
              [[region]]\nid = \"{region}\"\n\n\
@@ -187,7 +229,7 @@ impl SetupArgs {
             );
         }
         for Setting { key, source, .. } in &state.overrides {
-            if overrides.iter().all(|setting| setting.key != *key) {
+            if source != NEW_ADDRESS && overrides.iter().all(|setting| setting.key != *key) {
                 tracing::warn!(%key, %source, "an override from the previous start no longer applies");
             }
         }
@@ -214,9 +256,18 @@ impl SetupArgs {
         let path = dir.config();
         let original = fs::read_to_string(&path).map_err(|error| CliError::file("read", &path, error))?;
         let mut text = original.clone();
+        let is_shared = shared::open_store(dir, node)?.revision() > 0;
         for (field, value) in new_fields.iter().filter(|_| new_fields != old_fields) {
             let key = format!("node.{field}");
             if state.overrides.iter().any(|setting| setting.key == key) {
+                continue;
+            }
+            if is_shared {
+                state.overrides.push(Setting {
+                    key,
+                    value: value.to_string(),
+                    source: NEW_ADDRESS.to_owned(),
+                });
                 continue;
             }
             text = match replace_field(&text, node, field, value) {

@@ -57,6 +57,7 @@ define_rpcs! {
     ServeBarrier(request: BarrierRequest) -> RpcResult<Frontier> = PeerRequest::Barrier(Box::new(request));
     IsReplicated(row: RowId, written: Version) -> RpcResult<bool> =
         PeerRequest::IsReplicated(Box::new(row), written);
+    ExchangeConfig(state: Bytes) -> RpcResult<Bytes> = PeerRequest::SharedConfig(state);
     ReplicateChunks(ids: Vec<ChunkId>) -> RpcResult<()> = PeerRequest::Replicate(ids);
     AnnounceLostChunks(partitions: Vec<PartitionId>) -> RpcResult<()> = PeerRequest::ChunksLost(partitions);
 }

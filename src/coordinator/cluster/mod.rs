@@ -6,6 +6,6 @@ mod membership;
 pub(crate) mod rollback_check;
 pub mod rollback_survey;
 
-pub use agreement::Agreement;
+pub use agreement::{Agreement, AgreementOutcome, Decision};
 pub use digest::region_digest;
 pub use membership::RegionListManager;

@@ -116,6 +116,29 @@ impl Setting {
         table.insert((*field).to_owned(), value);
         Ok(())
     }
+
+    /// Deletes a key from a parsed configuration file, and returns its value if it was set.
+    pub fn remove(key: &str, file: &mut Table, node: Option<NodeId>) -> Option<Value> {
+        let path: Vec<&str> = key.split('.').collect();
+        let (mut table, path) = match path.as_slice() {
+            ["node", rest @ ..] => (local_node(file, node)?, rest),
+            ["region", rest @ ..] => (local_region(file, node)?, rest),
+            [list, name, rest @ ..] if NAMED_LISTS.contains(list) => {
+                let elements = file.get_mut(*list)?.as_array_mut()?;
+                let index = elements.iter().position(|element| has(element, "name", name))?;
+                if rest.is_empty() {
+                    return Some(elements.remove(index));
+                }
+                (elements[index].as_table_mut()?, rest)
+            }
+            all => (file, all),
+        };
+        let (field, parents) = path.split_last()?;
+        for parent in parents {
+            table = table.get_mut(*parent)?.as_table_mut()?;
+        }
+        table.remove(*field)
+    }
 }
 
 fn has(table: &Value, field: &str, value: &str) -> bool {

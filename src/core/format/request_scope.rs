@@ -73,6 +73,7 @@ impl PeerRequest {
             | Self::IsReplicated(..)
             | Self::Replicate(_)
             | Self::LinkUsage
+            | Self::SharedConfig(_)
             | Self::ChunksLost(_) => RpcScope::Cluster,
         }
     }

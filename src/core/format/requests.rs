@@ -95,6 +95,9 @@ pub enum PeerRequest {
     /// Like [`Self::ConfirmSettings`], but returns whether the change is durably applied on the node,
     /// or on every node of its region if the sender is in another region. Used at feature level 3.
     ConfirmDurably(SessionToken, Duration),
+    /// Exchanges the shared configuration, in JSON. Sent only in clusters that grow by invites, whose
+    /// nodes all support feature level 3.
+    SharedConfig(Bytes),
 }
 
 /// A request to the leader of some partitions. The response is a `Result` with a [`Frontier`].
@@ -201,12 +204,17 @@ impl PeerRequest {
         matches!(self, Self::Execute(request) | Self::ExecuteIn(_, request) if !request.is_read())
     }
 
-    /// Returns whether this request serves monitoring or the transfer of chunks.
+    /// Returns whether this request serves monitoring, configuration or the transfer of chunks.
     #[must_use]
     pub fn is_background(&self) -> bool {
         matches!(
             self,
-            Self::Chunks(_) | Self::ChunksLost(_) | Self::Status | Self::Digest | Self::Exposure
+            Self::Chunks(_)
+                | Self::ChunksLost(_)
+                | Self::Status
+                | Self::Digest
+                | Self::Exposure
+                | Self::SharedConfig(_)
         )
     }
 
@@ -239,6 +247,7 @@ impl PeerRequest {
             | Self::Log(..)
             | Self::LogEnds
             | Self::LinkUsage
+            | Self::SharedConfig(_)
             | Self::ChunksLost(_)
             | Self::Barrier(_)
             | Self::Relay(_)

@@ -163,6 +163,7 @@ impl NodeMetrics {
         );
         render_durability(&mut page, &handles.health_checker);
         render_erasures(&mut page, &handles.counters.erasures);
+        render_shared_config(&mut page, engine);
         render_consumers(&mut page, handles);
         render_work(&mut page, &handles.counters);
         render_workers(&mut page, &handles.workers);
@@ -281,6 +282,26 @@ fn render_shared_work(page: &mut MetricsPage, admissions: &Admissions, counters:
         .map(|(reason, count)| (label("reason", reason.into()), count.get()));
     page.help("Reads that returned siblings because the merge handler failed")
         .counters("merge_failures", failures);
+}
+
+fn render_shared_config(page: &mut MetricsPage, engine: &EngineComponents) {
+    if engine.handles.scope.placement.is_some() {
+        return;
+    }
+    let store = engine
+        .services
+        .enroller
+        .as_ref()
+        .map(|enroller| &enroller.shared.store);
+    page.help("Revision of the cluster's shared configuration on this node; 0 if it is not shared")
+        .gauge("config_revision", store.map_or(0, |store| store.revision()));
+    page.help("1 if this node could not apply its most recent configuration")
+        .gauge(
+            "config_failed",
+            u8::from(engine.services.node_admin.configuration().error.is_some()),
+        );
+    page.help("Nodes that have used an invite but are not serving yet")
+        .gauge("joining_nodes", store.map_or(0, |store| store.joining_nodes()));
 }
 
 fn render_work(page: &mut MetricsPage, counters: &NodeCounters) {

@@ -34,6 +34,7 @@ pub(crate) fn install(
         local_chunks: Arc::clone(&objects.local_chunks),
         chunk_replicator: Arc::clone(&objects.chunk_replicator),
         departure_survey: Arc::clone(&services.departure_survey),
+        enroller: services.enroller.clone(),
         inspector: Arc::clone(&services.inspector),
         inventory: Arc::clone(&services.inventory),
         region_log: Arc::clone(&services.region_log),

@@ -1,9 +1,12 @@
 //! Inspection and reloading of a node's active configuration.
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use atoll_core::config::Setting;
 use atoll_core::model::RequestError;
+
+use crate::join::SharedStore;
 
 /// Status of a node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +40,12 @@ pub trait ConfigProvider: Send + Sync + 'static {
     /// Rereads and validates the file, then applies it asynchronously. Poll [`Self::view`] for
     /// completion. `members` lists the current members of the region.
     fn reload(&self, members: &[String], mode: ReloadMode) -> Result<ConfigurationView, RequestError>;
+
+    /// Returns the node's copy of the cluster's configuration, or `None` if operators maintain the
+    /// configuration file.
+    fn shared(&self) -> Option<Arc<SharedStore>> {
+        None
+    }
 }
 
 /// A configuration that cannot be reloaded.

@@ -2,6 +2,7 @@
 
 import { get, nodeStatuses, post, remove } from "./api.js";
 import { bytes, count, duration } from "./format.js";
+import { invitesCard } from "./invites.js";
 import {
   actions,
   badge,
@@ -33,6 +34,7 @@ export function regionsPage() {
       button("Add region", addRegion, "primary"),
     ),
     live(list, 3000),
+    live(invitesCard, 3000),
     live(dnsCard, 3000),
     live(upgradeCard, 10000),
   ];

@@ -6,6 +6,7 @@ use atoll_client::admin::configuration::Configuration;
 use clap::Subcommand;
 
 use super::config_check::{self, CheckArgs};
+use super::config_shared::{self, SharedCommand};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 use crate::progress::{PollPace, Poller};
@@ -32,11 +33,14 @@ data are rejected. Reload one node at a time:
         #[arg(long)]
         new_incarnation: bool,
     },
+    #[command(flatten)]
+    Shared(SharedCommand),
 }
 
 /// Runs `config`.
 pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
+        ConfigCommand::Shared(command) => Box::pin(config_shared::run(command, context)).await,
         ConfigCommand::Show => show(context).await,
         ConfigCommand::Check(args) => config_check::run(&args, context),
         ConfigCommand::Reload { new_incarnation } => reload(new_incarnation, context).await,

@@ -2,7 +2,9 @@
 
 pub(crate) mod config;
 mod config_check;
+mod config_shared;
 mod departure;
+pub(crate) mod invite;
 pub(crate) mod link;
 pub(crate) mod nodes;
 pub(crate) mod placement;

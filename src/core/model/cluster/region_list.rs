@@ -371,6 +371,18 @@ impl RegionList {
         self.entries.len() <= ENTRIES_MAX && self.linked().count() <= limits::REGIONS_MAX
     }
 
+    /// Replaces the recorded nodes of the regions for which `current` returns a value, so that a new
+    /// region can use the name or address of a removed node.
+    #[must_use]
+    pub fn with_nodes(mut self, current: impl Fn(&RegionId) -> Option<Vec<NodeAddress>>) -> Self {
+        for entry in &mut self.entries {
+            if let Some(nodes) = current(&entry.id) {
+                entry.nodes = nodes;
+            }
+        }
+        self
+    }
+
     // --- transitions
 
     /// Adds a new region as a learner.

@@ -246,7 +246,7 @@ pub const APPLY_BATCH_BYTES_MAX: usize = 64 * 1024;
 /// region, and leaves room for the prefix of the record's key.
 pub(crate) const AGREEMENT_SUBJECT_BYTES_MAX: usize = 512;
 /// Maximum size of a value that regions agree on. Fits the addresses of a few thousand nodes.
-pub(crate) const AGREEMENT_VALUE_BYTES_MAX: usize = 256 * 1024;
+pub const AGREEMENT_VALUE_BYTES_MAX: usize = 256 * 1024;
 
 /// Transmit queue capacity per direction in `atoll wan`: 84 ms at 100 Mbit/s. Excess packets are
 /// dropped, as in a router.

@@ -8,6 +8,7 @@ from cases import applications
 from cases import backups
 from cases import console
 from cases import encryption
+from cases import migration
 from cases import placement
 from cases import storage
 from cases.access_logs import access_logs
@@ -18,6 +19,7 @@ from cases.feed import feed
 from cases.first_start import first_start
 from cases.handlers import handlers
 from cases.hubs import hubs
+from cases.migration_iam import migration_iam
 from cases.notifications import notifications
 from cases.object_lock import locked_backups, object_lock
 from cases.recovery import recovery
@@ -57,6 +59,11 @@ CASES = {
     "search": search,
     "dns": dns,
     "hubs": hubs,
+    "migration": migration.single_node,
+    "migration-regions": migration.regions,
+    "migration-faults": migration.faults,
+    "migration-iam": migration_iam,
+    "migration-speed": migration.speed,
     "tickets": tickets,
     "upgrade": upgrade,
     "shop": shop,

@@ -42,6 +42,7 @@ pub static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "icon.svg",
         "index.html",
         "jobs.js",
+        "imports.js",
         "kms.js",
         "lock.js",
         "object.js",

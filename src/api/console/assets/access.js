@@ -83,15 +83,22 @@ function createKey() {
         hint: "Separate names with commas.",
       }),
       policyField(),
+      !state.session.tenant && [
+        field("key_id", "Existing access key ID", { placeholder: "None: generate a key" }),
+        field("secret", "Existing secret", { type: "password", autocomplete: "new-password" }),
+      ],
     ],
-    ({ policy, ...query }) =>
-      post("cluster/keys", { query, json: policyBody(policy) }).then(showSecret),
+    async ({ policy, key_id, secret, ...query }) => {
+      const json = { ...policyBody(policy), ...((key_id || secret) && { id: key_id, secret }) };
+      const key = await post("cluster/keys", { query, json });
+      return key.secret ? showSecret(key) : `Imported ${key.id}`;
+    },
     { label: "Create" },
   );
 }
 
 function keyActions({ id, name, policies = [] }) {
-  const url = `cluster/keys/${id}`;
+  const url = path`cluster/keys/${id}`;
   const editPolicy = () =>
     dialog(
       "Edit key policy",
@@ -99,7 +106,7 @@ function keyActions({ id, name, policies = [] }) {
         policies.length > 1 &&
           notice(
             "warn",
-            "Regions changed this policy concurrently, and all versions apply. Saving replaces all of them.",
+            "This key has several policies, from an import or from concurrent changes. Saving replaces all of them.",
           ),
         policyField(policies[0]),
       ],
@@ -146,8 +153,9 @@ function keys({ match = "", after = 0 }) {
           Tenant: !state.session.tenant && ((key) => key.tenant ?? "–"),
           Role: (key) => [key.role, " ", key.policies && badge("policy")],
           Namespaces: (key) => key.namespaces?.join(", ") ?? "All",
-          State: ({ revoked, unconfirmed }) => [
-            badge(revoked ? "revoked" : "active"),
+          State: ({ revoked, disabled, expires_at, unconfirmed }) => [
+            badge(revoked ? "revoked" : disabled ? "disabled" : "active"),
+            !disabled && expires_at && h("p.muted", `Until ${time(expires_at)}`),
             unconfirmed.map(({ region }) => h("p.muted", `Not yet in ${region}`)),
           ],
           Actions: (key) => !key.revoked && keyActions(key),

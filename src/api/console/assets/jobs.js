@@ -1,7 +1,8 @@
-// The jobs page: background workers, backups, sinks, log consumers and erasures.
+// The jobs page: background workers, backups, imports, sinks, log consumers and erasures.
 
 import { PAGE_SIZE, get, path, post, regionNames, remove, state } from "./api.js";
 import { bytes, count, duration, number, time, words } from "./format.js";
+import { imports } from "./imports.js";
 import { placementPicker } from "./placements.js";
 import {
   actions,
@@ -27,7 +28,11 @@ const POLL_MS = 3000;
 
 export const jobsPage = (params) => [
   header("Jobs", "Background work, backups and event delivery", placementPicker(params.placement)),
-  tabs(params, { placement: params.placement }, { workers, backups, sinks, consumers, erasures }),
+  tabs(
+    params,
+    { placement: params.placement },
+    { workers, backups, imports, sinks, consumers, erasures },
+  ),
 ];
 
 /** Selects the node for data that each node keeps separately. Tenants can only select a region. */

@@ -1,0 +1,72 @@
+// The imports tab of the jobs page. See docs/guides/migration.md.
+
+import { get, path, put, remove } from "./api.js";
+import { bytes, count, number } from "./format.js";
+import {
+  actions,
+  badge,
+  button,
+  card,
+  dangerButton,
+  dialog,
+  empty,
+  h,
+  live,
+  meter,
+  name,
+  prose,
+  table,
+} from "./ui.js";
+
+const POLL_MS = 2000;
+
+const showFailures = ({ failures, counts }) =>
+  dialog(
+    `${number(failures.length)} of ${count(counts.failed, "failed version")}`,
+    table(failures, {
+      Object: ({ key, version }) => [name(key), h("p.muted", version)],
+      Reason: ({ reason }) => prose(reason),
+    }),
+  );
+
+function progress({ state, phase, message, counts: { checked, total } }) {
+  const label = `${phase}: ${number(checked)} of ${number(total)}`;
+  return [
+    state === "running" && (total ? meter(checked, total, label) : phase),
+    message && h("p.muted", prose(message)),
+  ];
+}
+
+function importActions(job) {
+  const url = path`cluster/imports/${job.bucket}`;
+  const finish = "The bucket stops using its source, and its lifecycle rules start to apply.";
+  const cancel = `${finish} Objects that have not been copied are no longer served.`;
+  return actions(
+    job.failures.length > 0 && button("Failures", () => showFailures(job)),
+    job.state !== "running" && button("Repeat", () => put(url, { json: {} })),
+    job.state === "succeeded"
+      ? dangerButton("Finish", job.bucket, finish, () => remove(url))
+      : dangerButton("Cancel import", job.bucket, cancel, () =>
+          remove(url, { query: { force: "true" } }),
+        ),
+  );
+}
+
+export function imports({ placement }) {
+  const list = async () =>
+    table(
+      (await get("cluster/imports", { placement })).imports,
+      {
+        Bucket: (job) => [
+          h("strong", job.bucket),
+          h("p.muted", name(`${job.endpoint}/${job.source_bucket}`)),
+        ],
+        State: (job) => badge(job.state),
+        Progress: progress,
+        Copied: ({ counts }) => `${count(counts.copied, "version")}, ${bytes(counts.copied_bytes)}`,
+        Actions: importActions,
+      },
+      empty("No imports", prose("To migrate from another S3 store, run `atoll import start URL`.")),
+    );
+  return card(null, null, live(list, POLL_MS));
+}

@@ -1,6 +1,6 @@
 // The imports tab of the jobs page. See docs/guides/migration.md.
 
-import { get, path, put, remove } from "./api.js";
+import { get, put, remove } from "./api.js";
 import { bytes, count, number } from "./format.js";
 import {
   actions,
@@ -38,16 +38,17 @@ function progress({ state, phase, message, counts: { checked, total } }) {
 }
 
 function importActions(job) {
-  const url = path`cluster/imports/${job.bucket}`;
+  const url = "cluster/import";
+  const query = { namespace: job.bucket };
   const finish = "The bucket stops using its source, and its lifecycle rules start to apply.";
   const cancel = `${finish} Objects that have not been copied are no longer served.`;
   return actions(
     job.failures.length > 0 && button("Failures", () => showFailures(job)),
-    job.state !== "running" && button("Repeat", () => put(url, { json: {} })),
+    job.state !== "running" && button("Repeat", () => put(url, { query, json: {} })),
     job.state === "succeeded"
-      ? dangerButton("Finish", job.bucket, finish, () => remove(url))
+      ? dangerButton("Finish", job.bucket, finish, () => remove(url, { query }))
       : dangerButton("Cancel import", job.bucket, cancel, () =>
-          remove(url, { query: { force: "true" } }),
+          remove(url, { query: { ...query, force: "true" } }),
         ),
   );
 }

@@ -357,6 +357,14 @@ groups:
           summary: "The node certificate for {{ $labels.node }} expires in {{ $value | humanizeDuration }}; replication will then stop"
           runbook_url: docs/operations/alerts.md#atollcertificateexpires
 
+      - alert: AtollCertificateRenewalFails
+        expr: atoll_certificate_renewal_failing > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.node }} cannot renew its certificates; run atoll worker list --errors"
+          runbook_url: docs/operations/alerts.md#atollcertificaterenewalfails
+
       # Automatic renewal normally runs earlier, when a third of the lifetime remains.
       - alert: AtollHttpsCertificateExpires
         expr: atoll_https_certificate_expiry_timestamp_seconds - time() < 7 * 86400

@@ -592,3 +592,19 @@ tests:
             exp_annotations:
               summary: The object disks of us-east-1 have 5% free space
               runbook_url: docs/operations/alerts.md#atollobjectdisksfilling
+
+  - name: only a renewal that keeps failing raises an alert
+    interval: 1m
+    input_series:
+      - series: 'atoll_certificate_renewal_failing{region="us-east", node="us-east-1"}'
+        values: 1x20
+      - series: 'atoll_certificate_renewal_failing{region="eu-west", node="eu-west-1"}'
+        values: 0x15 1x5
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: AtollCertificateRenewalFails
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east, node: us-east-1}
+            exp_annotations:
+              summary: us-east-1 cannot renew its certificates; run atoll worker list --errors
+              runbook_url: docs/operations/alerts.md#atollcertificaterenewalfails

@@ -69,6 +69,7 @@ mod peers;
 mod placements;
 mod ports;
 mod reloadable_server;
+mod renewal;
 mod servers;
 mod start;
 mod start_error;

@@ -25,6 +25,7 @@ use crate::engine::{Engine, EngineBase, EngineSeed, load_state_parts};
 use crate::hooks::NodeHooks;
 use crate::placements::{Engines, HostParts, PlacementHost};
 use crate::ports::NodePorts;
+use crate::renewal::{Issuer, Renewer};
 use crate::start_error::StartError;
 
 /// A running node without its listeners: the cluster metadata, the HTTP service and the engines.
@@ -165,10 +166,25 @@ impl NodeCore {
         &self.global.components.services
     }
 
-    /// Handles the requests of joining nodes, if the cluster accepts invites.
-    pub(crate) fn accept_joins(&self, network: &QuicNetwork) {
-        if let Some(enroller) = &self.services().enroller {
-            Arc::clone(enroller).serve(network.accept_joins(), &self.global.subtrees().coordinator);
+    /// Starts the renewal of certificates, and handles the requests of nodes that join or renew.
+    pub(crate) fn start_enrollment(
+        &self,
+        cluster: &ClusterConfig,
+        renewer: Arc<Renewer>,
+        network: &QuicNetwork,
+    ) {
+        let supervisor = &self.global.subtrees().coordinator;
+        let dir = renewer.dir.clone();
+        renewer.start(Arc::clone(self.handles()), supervisor);
+        let enroller = &self.services().enroller;
+        // Other clusters accept no connections without a client certificate.
+        if enroller.is_none() && !dir.has_online_ca().unwrap_or(false) {
+            return;
+        }
+        let engine = Arc::clone(self.handles());
+        let joins = Issuer::start(cluster, dir, engine, network.accept_joins(), supervisor);
+        if let Some(enroller) = enroller {
+            Arc::clone(enroller).serve(joins, supervisor);
         }
     }
 

@@ -39,6 +39,7 @@ use crate::options::NodeOptions;
 use crate::placements::DiskStorage;
 use crate::ports::NodePorts;
 use crate::reloadable_server::ReloadableServer;
+use crate::renewal::Renewer;
 use crate::servers::{Listeners, Servers};
 use crate::start_error::{StartError, with_component};
 use crate::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_threads};
@@ -133,6 +134,7 @@ impl Node {
         let supervisor = Arc::new(Supervisor::root(node.id));
         let storage = supervisor.subtree("storage");
         let api = supervisor.subtree("api");
+        Box::pin(Renewer::new(cluster, &options)?.prepare()).await?;
         // Bind first, to fail before opening the store if a port is unavailable.
         let listeners = Listeners::bind(node).await?;
         let http_address = listeners.http_address()?;
@@ -389,6 +391,7 @@ impl NodeResources {
         network: Arc<QuicNetwork>,
         access: AccessRules,
     ) -> Result<Components, StartError> {
+        let renewer = Renewer::new(cluster, &self.options)?;
         let fence = CommitGate::new(Arc::<CommitterThread>::clone(&self.committer));
         self.audit.configure(&cluster.audit, access.auth_key.clone());
         let ports = NodePorts {
@@ -454,7 +457,7 @@ impl NodeResources {
             network.shutdown().await;
         }
         let core = started?;
-        core.accept_joins(&network);
+        core.start_enrollment(cluster, renewer, &network);
         if let Some(dev_cluster) = &self.options.dev_cluster {
             dev_cluster.register(&core.http_service());
         }

@@ -64,6 +64,8 @@ pub enum StartError {
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Quic(#[from] BindError),
+    #[error("{path} is expired or not yet valid, and cannot be renewed: {reason}")]
+    Renewal { path: PathBuf, reason: String },
     /// The HTTPS certificate cannot be loaded.
     #[error(transparent)]
     Certificate(#[from] CertificateError),

@@ -31,6 +31,11 @@ impl Conditions {
         };
     }
 
+    /// Returns whether the condition named `key` is present.
+    pub fn is_set(&self, key: &str) -> bool {
+        self.reported.lock().contains_key(key)
+    }
+
     /// Adds a condition that every node derives from replicated state. It is evaluated for each
     /// report and is not sent to other nodes, so it clears as soon as its cause does.
     pub fn add_probe(&self, probe: impl Fn() -> Option<Condition> + Send + 'static) {

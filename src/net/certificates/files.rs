@@ -18,7 +18,7 @@ use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::identity::{ca_cluster, has_online_issuer};
+use super::identity::{ca_cluster, fingerprint_of, has_online_issuer};
 use super::verify::{self, index_matching_key};
 use super::{CertificateAuthority, CertificateError, PemPair, RevocationList, revoked};
 
@@ -139,8 +139,9 @@ impl CertificateDir {
         let mut text = self.revoked_lines()?;
         text.extend(before.iter().map(certificate_pem));
         text.push_str(&pair.certificate);
-        write_file(&self.ca_key(), &pair.key, KEY_MODE, Overwrite::Replace)?;
-        write_file(&path, &text, CERTIFICATE_MODE, Overwrite::Replace)
+        // In this order, the key matches a CA in the bundle even after a crash.
+        write_file(&path, &text, CERTIFICATE_MODE, Overwrite::Replace)?;
+        write_file(&self.ca_key(), &pair.key, KEY_MODE, Overwrite::Replace)
     }
 
     /// Removes all CAs except the issuing CA from the bundle. Returns the number removed.
@@ -196,6 +197,18 @@ impl CertificateDir {
     pub fn has_online_ca(&self) -> Result<bool, CertificateError> {
         let cas = read_certificates(&self.ca_certificate(), &self.init_command(None))?;
         Ok(cas.iter().any(|ca| has_online_issuer(ca)))
+    }
+
+    /// Returns the SHA-256 fingerprints of the trusted CAs.
+    pub fn ca_fingerprints(&self) -> Result<Vec<String>, CertificateError> {
+        let cas = read_certificates(&self.ca_certificate(), &self.init_command(None))?;
+        Ok(cas.iter().map(|ca| fingerprint_of(ca)).collect())
+    }
+
+    /// Returns a node's certificate chain in PEM format, without any other section of its file.
+    pub fn read_node_certificate(&self, node: NodeId) -> Result<String, CertificateError> {
+        let chain = read_certificates(&self.node(node).certificate, &self.issue_command(None))?;
+        Ok(chain.iter().map(certificate_pem).collect())
     }
 
     fn revoked_lines(&self) -> Result<String, CertificateError> {

@@ -48,3 +48,5 @@ pub(super) use verify::{anchor, client_verifier, provider, roots};
 
 #[cfg(test)]
 mod certificates_test;
+#[cfg(test)]
+mod online_test;

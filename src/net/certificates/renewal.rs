@@ -41,15 +41,15 @@ pub fn certificate_lifetime() -> Result<Duration, CertificateError> {
 /// A certificate of an online CA that needs renewal.
 #[derive(Debug, Clone)]
 pub struct DueCertificate {
-    pub path: PathBuf,
+    path: PathBuf,
     /// The leaf certificate in PEM format.
     pub pem: String,
-    pub validity: Validity,
+    validity: Validity,
 }
 
 impl DueCertificate {
     /// Returns whether the file contains a certificate of an online CA.
-    pub fn is_renewable(path: &Path) -> bool {
+    pub(super) fn is_renewable(path: &Path) -> bool {
         renewable_leaf(path).is_some()
     }
 
@@ -70,6 +70,11 @@ impl DueCertificate {
             pem: certificate_pem(&leaf),
             validity,
         }))
+    }
+
+    /// Returns whether the certificate is valid from `now` until `margin` has passed.
+    pub fn is_valid_for(&self, now: SystemTime, margin: Duration) -> bool {
+        self.validity.from <= now && now + margin <= self.validity.until
     }
 
     /// Replaces the file with `renewed`, which must be for the same key and trusted at `now`. Keeps

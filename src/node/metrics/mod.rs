@@ -218,6 +218,9 @@ fn render_node(
     render_audit(page, handles.audit.as_deref());
     render_credentials(page, credentials);
     render_https(page, https);
+    let is_failing = handles.conditions.is_set(crate::renewal::CONDITION);
+    page.help("1 if the automatic renewal of a certificate is failing")
+        .gauge("certificate_renewal_failing", u8::from(is_failing));
     let engines = &handles.health_checker.placements;
     let engines = engines
         .expected(&handles.peers, handles.identity.region)

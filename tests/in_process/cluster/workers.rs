@@ -38,6 +38,8 @@ enum Needs {
     Raft,
     /// The region has several nodes, and the activity finishes once they have a quorum.
     RaftStartup,
+    /// The node is a [`Node`] that trusts an online CA or accepts invites.
+    OnlineCa,
     /// The node is a [`Node`] with HTTPS, an `auth.key`, encryption, a backup and a sink.
     FullNode,
     /// The region belongs to a placement.
@@ -72,6 +74,8 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("raft/surplus-replicas", Worker, false, Raft),
     ("raft/recovery", Task, true, RaftStartup),
     ("raft/configuration-sync", Worker, false, RaftStartup),
+    ("coordinator/renewal", Worker, false, FullNode),
+    ("coordinator/issuer", Task, false, Needs::OnlineCa),
     ("coordinator/handovers", Worker, false, Nothing),
     ("coordinator/rollback-check", Worker, false, Nothing),
     ("coordinator/bandwidth", Worker, false, Nothing),

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use atoll_net::certificates::{
-    CertificateAuthority, CertificateDir, CertificateError, Overwrite, Validity, create_ca,
+    CertificateAuthority, CertificateDir, CertificateError, Overwrite, Validity, create_ca, create_online_ca,
 };
 use clap::{Args, Subcommand};
 
@@ -36,10 +36,14 @@ pub(crate) struct InitArgs {
     /// Output directory; created if missing
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Days until the CA expires, which also invalidates every certificate it issued
+    /// Days until an offline CA expires, which also invalidates every certificate it issued
     #[arg(long, value_name = "DAYS", default_value_t = 3650, value_parser = units::days::<u32>)]
     days: u32,
-    /// Keep trusting the existing CA as well; the first step of an online CA rotation
+    /// Whether nodes hold the CA key and renew their certificates automatically; such a CA does not
+    /// expire [default: false, or the same as the existing CA with --add]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    online: Option<bool>,
+    /// Keep trusting the existing CA as well; the first step of a CA rotation
     #[arg(long, conflicts_with = "force")]
     add: bool,
     /// Replace the existing CA; every node then needs a new certificate
@@ -121,7 +125,18 @@ impl CertsCommand {
 
 fn init(args: &InitArgs, now: SystemTime) -> Result<String, CertificateError> {
     let cert_dir = CertificateDir::new(&args.dir);
-    let pair = create_ca(args.cluster, Validity::days(now, args.days)?)?;
+    let is_online = args.online.unwrap_or(args.add && cert_dir.has_online_ca()?);
+    let (pair, custody) = if is_online {
+        (
+            create_online_ca(args.cluster)?,
+            "copy it only to the nodes that renew certificates",
+        )
+    } else {
+        (
+            create_ca(args.cluster, Validity::days(now, args.days)?)?,
+            "keep it off the nodes",
+        )
+    };
     if args.add {
         cert_dir.check_cluster(args.cluster)?;
         cert_dir.add_ca(&pair)?;
@@ -141,8 +156,8 @@ fn init(args: &InitArgs, now: SystemTime) -> Result<String, CertificateError> {
     Ok(format!(
         "wrote {certificate}: the CA certificate of cluster {cluster}, valid until {expires}; \
          every node needs it\n\
-         wrote {key}: the CA private key; anyone with this key can join the cluster, so keep it off \
-         the nodes\n\
+         wrote {key}: the CA private key; anyone with this key can join the cluster, so \
+         {custody}\n\
          next, for each node: atoll certs issue --region REGION --node NODE --dir {cert_dir}\n",
         certificate = cert_dir.ca_certificate().display(),
         key = cert_dir.ca_key().display(),

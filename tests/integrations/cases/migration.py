@@ -176,8 +176,9 @@ def migrate(sandbox, sizes, history):
     until("the node has restarted", first.is_ready)
     application.proceed()
     note(atoll(first, "import", "status", "--wait"))
-    note(atoll(first, "import", "repeat"))
-    atoll(first, "import", "finish")
+    minio.s3.put_object(Bucket="cache", Key="late")
+    note(atoll(first, "import", "finish"))
+    last.s3.head_object(Bucket="cache", Key="late")
     minio.stop()
     application.proceed()
 

@@ -40,8 +40,9 @@ function progress({ state, phase, message, counts: { checked, total } }) {
 function importActions(job) {
   const url = "cluster/import";
   const query = { namespace: job.bucket };
-  const finish = "The bucket stops using its source, and its lifecycle rules start to apply.";
-  const cancel = `${finish} Objects that have not been copied are no longer served.`;
+  const effect = "The bucket stops using its source, and its lifecycle rules start to apply.";
+  const finish = `${effect} If the source has changed since the last run, use Repeat first.`;
+  const cancel = `${effect} Objects that have not been copied are no longer served.`;
   return actions(
     job.failures.length > 0 && button("Failures", () => showFailures(job)),
     job.state !== "running" && button("Repeat", () => put(url, { query, json: {} })),

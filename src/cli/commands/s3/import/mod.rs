@@ -9,13 +9,14 @@ mod zip;
 
 use std::time::Duration;
 
-use atoll_client::admin::imports::{Import, StartImport};
+use atoll_client::admin::imports::{Import, ImportState, StartImport};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::client::{Client, ClientError};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::text;
 use report::{Report, WaitArgs};
 
 /// Timeout of one request. Starting an import waits for the source and for all regions.
@@ -54,8 +55,14 @@ The import runs in the cluster, and continues if this command is interrupted.")]
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Detach successful imports from their source, delete its credentials and resume lifecycle rules
-    Finish(Selection),
+    /// Copy the remaining changes, detach the buckets from their source and resume lifecycle rules
+    Finish {
+        #[command(flatten)]
+        selection: Selection,
+        /// Do not copy the changes since the last run, for example because the source is gone
+        #[arg(long)]
+        no_repeat: bool,
+    },
     /// Detach incomplete imports; Atoll stops serving the objects that it has not copied
     Cancel {
         /// Buckets, as NAME or TENANT/NAME
@@ -97,6 +104,27 @@ impl Selection {
     }
 }
 
+/// Repeats the successful imports, because applications may have written to the source since.
+async fn catch_up(imports: &[Import], client: &Client) -> Result<(), CliError> {
+    let mut runs = Report::default();
+    for import in imports
+        .iter()
+        .filter(|import| import.state == ImportState::Succeeded)
+    {
+        let started = client.start_import(&import.bucket, &StartImport::default()).await;
+        runs.imports.push(started.map_err(|error| {
+            CliError::JobFailed(format!(
+                "{error}\nhint: if the source has not changed since the last run, add --no-repeat"
+            ))
+        })?);
+    }
+    runs.follow(client).await?;
+    for line in runs.imports.iter().flat_map(report::details) {
+        note(&text::escape(&line));
+    }
+    Ok(())
+}
+
 /// Runs `import`.
 pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let node = context.connection.nodes().swap_remove(0);
@@ -131,7 +159,12 @@ pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result
             }
             return report.conclude(&wait, &client, context).await;
         }
-        ImportCommand::Finish(selection) => (selection, false),
+        ImportCommand::Finish { selection, no_repeat } => {
+            if !no_repeat {
+                catch_up(&selection.imports(&client, context).await?, &client).await?;
+            }
+            (selection, false)
+        }
         ImportCommand::Cancel { buckets } => (Selection { buckets }, true),
     };
     let mut detached = Vec::new();

@@ -99,14 +99,13 @@ impl Report {
         } else if self.imports.iter().any(is_running) {
             note("hint: keep the source running, and follow the progress with `atoll import status --wait`");
         } else if !self.imports.is_empty() && self.errors.is_empty() {
-            note(
-                "hint: once nothing writes to the source, run `atoll import repeat` and `atoll import finish`",
-            );
+            note("hint: once nothing writes to the source, run `atoll import finish`");
         }
         Ok((!has_failed && self.errors.is_empty()).into())
     }
 
-    async fn follow(&mut self, client: &Client) -> Result<(), CliError> {
+    /// Waits until no import is running.
+    pub(super) async fn follow(&mut self, client: &Client) -> Result<(), CliError> {
         let mut poller = Poller::new(PollPace::Fast);
         let mut status = StatusLine::default();
         let mut reached_at = Instant::now();
@@ -173,7 +172,7 @@ fn obstacle(import: &Import) -> Option<String> {
     has_reason.then(|| format!("{prefix}: {}: {}", import.bucket, import.message))
 }
 
-fn details(import: &Import) -> Vec<String> {
+pub(super) fn details(import: &Import) -> Vec<String> {
     let bucket = &import.bucket;
     let mut lines: Vec<String> = obstacle(import).into_iter().collect();
     for failure in &import.failures {

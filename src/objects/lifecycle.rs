@@ -17,6 +17,7 @@ use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::objects::bucket::{
     self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
 };
+use atoll_core::model::objects::import::parse_exclusion;
 use atoll_core::model::objects::{
     Day, ExpirationCandidate, ExpirationRule, ExpiredKind, TransitionMinimum, VersionScanState,
     common_rule_prefix, is_upload_expired,
@@ -275,6 +276,10 @@ impl Lifecycle {
             return Ok(false);
         }
         let settings = config.bucket.clone().unwrap_or_default();
+        // An import can still add versions, and would copy the expired versions again.
+        if walk.is_at_objects && settings.import().is_some() {
+            return Ok(false);
+        }
         let (rules, minimum) = self.rules(&settings)?;
         let prefix = common_rule_prefix(&rules);
         let listing = walk.listing(settings.versioning, prefix);
@@ -335,7 +340,11 @@ impl Lifecycle {
         page: &ObjectPage,
         expiry: ExpiryContext<'_>,
     ) -> Result<(), RequestError> {
-        let is_orphan = |id: &String| expiry.settings.is_none_or(|bucket| bucket.is_foreign_upload(id));
+        let import = expiry.settings.and_then(Bucket::import).map(|import| import.id);
+        let is_orphan = |id: &String| match parse_exclusion(id) {
+            Some((owner, _)) => import != Some(owner),
+            None => expiry.settings.is_none_or(|bucket| bucket.is_foreign_upload(id)),
+        };
         let has_orphans = !walk.is_at_objects
             && page
                 .entries
@@ -367,8 +376,10 @@ impl Lifecycle {
                         is_upload_expired(expiry.rules, key, started.hlc.wall(), expiry.now)
                     };
                     // Completed or aborted uploads may have leftover parts.
+                    let has_ended =
+                        |id: &str| started.as_ref().is_none_or(is_expired) && parse_exclusion(id).is_none();
                     if let Some(id) = &entry.position.id
-                        && (started.as_ref().is_none_or(is_expired) || (is_bucket_current && is_orphan(id)))
+                        && (has_ended(id) || (is_bucket_current && is_orphan(id)))
                         && self.expirer.owns_upload(&walk.bucket, id)
                     {
                         expiring.push(self.expirer.expire_upload(&walk.bucket, key, id, expiry).boxed());

@@ -36,7 +36,7 @@ const RETRY: RetryPolicy = RetryPolicy::every(Duration::from_millis(50));
 pub enum UploadKind {
     /// An object version, which replaces the `null` version unless the bucket keeps versions.
     Object { keeps_versions: bool },
-    /// An object version from a backup, which may exceed the size limit of a single upload.
+    /// An object version from a backup or an import, which may exceed the size limit of a single upload.
     Restore { keeps_versions: bool },
     /// A part of a multipart upload, which replaces an earlier part of the given size.
     Part { replaced_bytes: u64 },

@@ -11,6 +11,7 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::NodeIdentity;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
+use atoll_core::model::objects::import::ImportChange;
 use atoll_core::model::objects::object::{ChunkId, ObjectVersion};
 use atoll_core::model::objects::{Chunk, sse};
 use atoll_core::model::partitions::partition_of;
@@ -274,6 +275,10 @@ impl Objects {
         transaction.writes.iter().find_map(|write| {
             let version = match &write.operation {
                 Operation::PutObject { version, .. } | Operation::RestoreObject { version, .. } => version,
+                Operation::Import { change, .. } => match &**change {
+                    ImportChange::Put { version, .. } => version,
+                    _ => return None,
+                },
                 Operation::UpdateUpload { set, .. } => &set.first()?.1,
                 _ => return None,
             };

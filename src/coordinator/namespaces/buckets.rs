@@ -58,6 +58,11 @@ impl Buckets {
                  from regions.toml"
                     .to_owned(),
             )),
+            (Some(bucket), None) if bucket.incomplete_import().is_some() => Err(RequestError::Conflict(
+                "the bucket is being imported: wait for the import, or cancel it with `atoll import \
+                 finish --force`"
+                    .to_owned(),
+            )),
             (Some(bucket), None) if !bucket.is_being_deleted() => {
                 self.check_empty(namespace, Instant::now() + EMPTY_CHECK_TIMEOUT, subrequests)
                     .await

@@ -246,7 +246,7 @@ impl ClusterRegions {
     }
 
     /// Like [`Self::catch_up_with_all_regions`], but waits until `target` has applied the writes.
-    pub(crate) async fn catch_up_in(
+    pub async fn catch_up_in(
         &self,
         target: RegionId,
         namespace: &Namespace,

@@ -23,6 +23,7 @@ use crate::model::ids::{Key, Namespace, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::namespaces::NamespaceChange;
 use crate::model::objects::ChunkScope;
+use crate::model::objects::import::{ImportChange, is_importable};
 use crate::model::objects::object::{ChunkId, ObjectVersion, pair_bytes};
 use crate::model::partitions::{PartitionSet, are_colocated};
 use crate::model::records::change::Content;
@@ -375,6 +376,17 @@ fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
         Operation::PutObject { version, .. } | Operation::RestoreObject { version, .. } => {
             check_object(version)
         }
+        Operation::Import { id, change, .. } => match &**change {
+            _ if !is_importable(id) => reject("it imports a version with an invalid ID"),
+            ImportChange::Put { version, .. } if !version.is_imported() => {
+                reject("its version is not marked as imported")
+            }
+            ImportChange::Put { version, .. } => check_object(version),
+            ImportChange::Refresh { tags, .. } if pair_bytes(tags) > limits::OBJECT_TEXT_BYTES_MAX => {
+                reject("its tags are too long")
+            }
+            _ => Ok(()),
+        },
         Operation::UpdateUpload { set, .. } => set.iter().try_for_each(|(_, part)| check_object(part)),
         Operation::TagObject { tags, .. } if pair_bytes(tags) > limits::OBJECT_TEXT_BYTES_MAX => {
             reject("its tags are too long")

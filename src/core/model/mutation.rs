@@ -367,6 +367,10 @@ pub enum Mutation {
     ForgetOlderVersions,
     /// The last object version to arrive becomes current, regardless of its timestamp.
     LastVersionIsCurrent,
+    /// A delete during an import leaves only a tombstone.
+    ImportForgetsDeletes,
+    /// An imported `null` version wins over a concurrent write with an older timestamp.
+    ImportWinsByTimestamp,
     /// A retired pack is deleted at once, without waiting for nodes to fetch the chunks they use.
     DeletePackWithoutSurvey,
     /// A scan that an outage has prolonged is followed by a pause of many times that duration.

@@ -53,6 +53,14 @@ pub(crate) fn render_objects(
         .counters("lifecycle_expirations", expired);
     page.help("Object versions whose storage class a lifecycle rule has changed")
         .counter("lifecycle_transitions", counters.lifecycle_transitions.get());
+    page.help("Object versions and delete markers copied by imports")
+        .counter("import_copied_versions", counters.imported_versions.get());
+    page.help("Bytes of object data copied by imports")
+        .counter("import_copied_bytes", counters.imported_bytes.get());
+    page.help("Failed attempts to import an object version or a bucket")
+        .counter("import_failures", counters.import_failures.get());
+    page.help("Reads of object data that were served from the source of an import")
+        .counter("import_source_reads", counters.import_source_reads.get());
     let logs = &counters.access_logs;
     page.help("S3 access log records written to their target buckets")
         .counter("access_log_delivered_records", logs.delivered.get());

@@ -330,7 +330,13 @@ impl Lister<'_> {
         let after = match (after, &unversioned) {
             // Clients can pass `null` as the version marker.
             (Some(NULL_VERSION), Some(unversioned)) => Some(unversioned.sort_key()),
-            (Some(after), _) => SubKey::new(after).ok(),
+            (Some(after), _) => {
+                let reader = ObjectRowReader::new(rows, record);
+                SubKey::new(after)
+                    .ok()
+                    .map(|id| reader.resolve(&id))
+                    .transpose()?
+            }
             (None, _) => None,
         };
         unversioned = unversioned.filter(|version| Some(version.sort_key()) > after);

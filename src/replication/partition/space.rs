@@ -8,6 +8,7 @@ use std::sync::Arc;
 use atoll_core::format::access_key;
 use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
+use atoll_core::model::objects::import::ImportChange;
 use atoll_core::model::objects::object::ObjectValue;
 use atoll_core::model::partitions::ResyncStep;
 use atoll_core::model::records::change::{Change, Commit, Delta};
@@ -114,6 +115,7 @@ fn is_deleting_operation(operation: &Operation) -> bool {
         // A legal hold or a governance retention must be released before the delete.
         | Operation::LockObject { .. } => true,
         Operation::Bounded(operation) => matches!(operation, BoundedOperation::Delete),
+Operation::Import { change, .. } => matches!(**change, ImportChange::Exclude | ImportChange::Prune { .. }),
         Operation::UpdateSet { add, .. } => add.is_empty(),
         Operation::UpdateMap { set, .. } => set.is_empty(),
         Operation::UpdateUpload { set, .. } => set.is_empty(),
@@ -130,6 +132,8 @@ fn is_deleting_delta(delta: &Delta) -> bool {
             ..
         } => version.is_delete_marker,
         Delta::ObjectPut { value, .. } => matches!(value, ObjectValue::Tombstone { .. }),
+        // The exclusion that accompanies a delete during an import.
+        Delta::UploadPut { value, .. } => value.is_delete_marker,
         _ => delta.is_removal(),
     }
 }

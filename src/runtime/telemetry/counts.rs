@@ -59,6 +59,13 @@ pub struct NodeCounters {
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
     /// Object versions whose storage class a lifecycle rule has changed.
     pub lifecycle_transitions: Counter,
+    /// Object versions and delete markers that imports have copied.
+    pub imported_versions: Counter,
+    pub imported_bytes: Counter,
+    /// Attempts of imports that failed, for one version or for a whole bucket.
+    pub import_failures: Counter,
+    /// Reads of object data that the source of an import has served.
+    pub import_source_reads: Counter,
     pub erasures: ErasureCounts,
     pub access_logs: AccessLogCounts,
     pub escrow: EscrowCounts,

@@ -11,7 +11,8 @@ use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::namespaces::usage::Quota;
 use atoll_core::model::namespaces::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::objects::bucket::{
-    ACL, Bucket, BucketChange, DELETING, LIFECYCLE, NOTIFICATION, OBJECT_LOCK, POLICY, Versioning,
+    ACL, Bucket, BucketChange, DELETING, IMPORT, IMPORTED, LIFECYCLE, NOTIFICATION, OBJECT_LOCK, POLICY,
+    Versioning,
 };
 
 /// The inputs for restoring the settings of one namespace or tenant.
@@ -108,6 +109,8 @@ impl SettingsPlan<'_> {
         };
         // The mark would block the writes of the restore and of clients.
         wanted.documents.remove(DELETING);
+        // A backup has no exclusions, so a restored import would undo the deletes of clients.
+        wanted.documents.remove(IMPORT);
         // These documents name the original bucket, or would expose or expire a copy.
         if self.source != *self.destination {
             for name in [POLICY, ACL, LIFECYCLE, NOTIFICATION] {
@@ -120,9 +123,11 @@ impl SettingsPlan<'_> {
         };
         let before = protection_change(live, &wanted);
         let is_replaced = self.replaces_settings || live.id == self.bucket_id;
-        wanted
-            .documents
-            .retain(|name, text| is_replaced && live.documents.get(name) != Some(&*text));
+        wanted.documents.retain(|name, text| match name.as_str() {
+            // Restored versions can have the IDs of another store.
+            IMPORTED => !live.has_imported_versions(),
+            _ => is_replaced && live.documents.get(name) != Some(&*text),
+        });
         [before, set_documents(wanted.documents)]
     }
 
@@ -133,7 +138,17 @@ impl SettingsPlan<'_> {
         for change in [before, after] {
             restored = change.applied_to(restored.clone()).unwrap_or(restored);
         }
-        differences(&self.wanted, &restored)
+        let mut omitted = differences(&self.wanted, &restored);
+        if self
+            .wanted
+            .bucket
+            .as_deref()
+            .and_then(Bucket::incomplete_import)
+            .is_some()
+        {
+            omitted.push("the unfinished import, whose remaining objects are only in its source".to_owned());
+        }
+        omitted
     }
 }
 
@@ -186,7 +201,10 @@ pub(super) fn differences(wanted: &NamespaceConfiguration, live: &NamespaceConfi
         settings.push(("versioning", *versioning == live.versioning));
         settings.push(("owner", *owner == live.owner));
         let names: BTreeSet<_> = documents.keys().chain(live.documents.keys()).collect();
-        for name in names.into_iter().filter(|name| name.as_str() != DELETING) {
+        for name in names
+            .into_iter()
+            .filter(|name| ![DELETING, IMPORT, IMPORTED].contains(&name.as_str()))
+        {
             settings.push((name.as_str(), documents.get(name) == live.documents.get(name)));
         }
     }

@@ -35,7 +35,7 @@ use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
 /// Prefixes of the `_iam` records that only describe the operation of the original cluster.
-const OPERATIONAL_PREFIXES: [&str; 13] = [
+const OPERATIONAL_PREFIXES: [&str; 14] = [
     ARCHIVE_REQUEST.prefix(),
     AUDIT_HEADS.prefix(),
     "backup-job:",
@@ -44,6 +44,7 @@ const OPERATIONAL_PREFIXES: [&str; 13] = [
     DELETED_COPIES.prefix(),
     DNS_DRAINS.prefix(),
     "feed-",
+    "import:",
     DEPENDENCIES.prefix(),
     "restore",
     SINK_ID_CUTOVER.prefix(),

@@ -104,6 +104,17 @@ impl ErasureRecords {
         Ok(pending)
     }
 
+    /// Reads the pending and completed erasures from this node's replica, without repeats.
+    pub async fn requested(&self) -> Result<Vec<ErasureJob>, RequestError> {
+        let parts = self.database.run(|store| ERASURE_JOBS.all(store)).await??;
+        let jobs = parts.into_iter().filter_map(|(_, part)| match part {
+            ErasurePart::Job(job) => Some(job),
+            ErasurePart::Receipt(receipt) => Some(receipt.job),
+            _ => None,
+        });
+        Ok(jobs.filter(|job| !job.is_repeat()).collect())
+    }
+
     /// Reads up to `limit` receipts after `after` that `admin` may see, oldest first.
     pub(super) fn receipts(
         &self,

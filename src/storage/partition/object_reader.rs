@@ -1,8 +1,11 @@
 //! Reads an object version together with its current tags, ACL and storage class.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use atoll_core::format::keys::RowKey;
 use atoll_core::model::ids::SubKey;
+use atoll_core::model::objects::import::{client_version_id, is_importable};
 use atoll_core::model::objects::lock::Lock;
 use atoll_core::model::objects::object::{
     ACL, ObjectValue, acl_sub_key, is_same_version, storage_sub_key, tags_sub_key,
@@ -11,8 +14,10 @@ use atoll_core::model::objects::{FoundObject, ObjectStorage};
 use atoll_core::model::records::rows::{ObjectSummary, Row, Summary};
 use atoll_core::model::records::{Overlay, RecordId, RowSource as _, Version};
 use atoll_core::model::results::ObjectView;
+use atoll_runtime::env::store::Family;
 
 use crate::partition::rows::{ReadError, StoredRows};
+use crate::partition::scan;
 
 /// Maximum attempts to read the current version, which can be removed between the index lookup and
 /// the row read.
@@ -46,7 +51,7 @@ impl<'a> ObjectRowReader<'a> {
     pub fn version(&self, requested: Option<&SubKey>) -> Result<Option<ObjectView>, ReadError> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let id = match requested {
-                Some(id) => id.clone(),
+                Some(id) => self.resolve(id)?,
                 None => match self.summary()? {
                     Some(Summary::Object(current)) => current.id,
                     _ => return Ok(None),
@@ -85,6 +90,27 @@ impl<'a> ObjectRowReader<'a> {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the sub-key of the imported version that had the ID `requested` in its source, or
+    /// else `requested` itself.
+    pub fn resolve(&self, requested: &SubKey) -> Result<SubKey, ReadError> {
+        let mut resolved = requested.clone();
+        if is_importable(requested) {
+            return Ok(resolved);
+        }
+        let imported = RowKey::parts_range(self.rows.partition, self.record, Some("i"));
+        scan(self.rows.store, Family::Rows, &imported, |key, _| {
+            let Some(id) = RowKey::decode(key)?.row.sub_key.filter(is_importable) else {
+                return Ok(ControlFlow::Break(()));
+            };
+            if client_version_id(&id) != requested.as_str() {
+                return Ok(ControlFlow::Continue(()));
+            }
+            resolved = id;
+            Ok(ControlFlow::Break(()))
+        })?;
+        Ok(resolved)
     }
 
     /// Returns the current storage class of a version.

@@ -4,6 +4,7 @@ use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::objects::bucket::Bucket;
+use atoll_core::model::objects::import::ImportChange;
 use atoll_core::model::request::{Action, Operation, Request, Transaction};
 
 use crate::metadata::namespaces::NamespaceCatalog;
@@ -45,12 +46,17 @@ impl NamespaceCatalog {
     /// 0089).
     pub fn decides_locks(&self, transaction: &Transaction) -> bool {
         transaction.writes.iter().any(|write| {
-            matches!(
-                write.operation,
+            let affects_lock = match &write.operation {
                 Operation::LockObject { .. }
-                    | Operation::RemoveObjectVersion { .. }
-                    | Operation::ExpireVersion { .. }
-            ) && self.has_object_lock(&write.namespace)
+                | Operation::RemoveObjectVersion { .. }
+                | Operation::ExpireVersion { .. } => true,
+                Operation::Import { change, .. } => matches!(
+                    **change,
+                    ImportChange::Refresh { .. } | ImportChange::Prune { .. }
+                ),
+                _ => false,
+            };
+            affects_lock && self.has_object_lock(&write.namespace)
         })
     }
 

@@ -64,6 +64,11 @@ pub const DELETING: &str = "deleting";
 /// Name of the document whose presence enables Object Lock. It holds the [`DefaultRetention`], or
 /// is empty.
 pub const OBJECT_LOCK: &str = "object_lock";
+/// Name of the document that holds the [`BucketImport`](crate::model::objects::import::BucketImport).
+pub const IMPORT: &str = "import";
+/// Name of the document with the ID of the import run that has completed. It is empty during a run,
+/// and remains after the import.
+pub const IMPORTED: &str = "imported";
 /// Name of the document that holds the notification rules.
 pub const NOTIFICATION: &str = "notification";
 /// Name of the document that holds the default server-side encryption.

@@ -50,7 +50,7 @@ pub struct Retention {
 }
 
 /// The protection of one object version. The default protects nothing.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     pub retention: Option<Retention>,
     pub has_legal_hold: bool,

@@ -5,6 +5,7 @@
 //!
 //! - `object`, `bucket`: versions and bucket settings.
 //! - `lifecycle`, `lock`, `notification`, `search`, `sse`, `storage_class`: bucket features.
+//! - `import`: versions that were copied from another store (decision 0144).
 //! - `chunk`, `missing_chunks`, `transfer_window`: chunk addresses, and the scheduling of
 //!   transfers.
 //! - `pack`, `striping`, `storage_report`: erasure coding and shard placement (decision 0092).
@@ -12,6 +13,7 @@
 
 pub mod bucket;
 mod chunk;
+pub mod import;
 mod lifecycle;
 pub mod lock;
 mod missing_chunks;

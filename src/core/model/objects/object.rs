@@ -3,6 +3,7 @@
 //! | record | sub-key | contents |
 //! |---|---|---|
 //! | object | `TIMESTAMP-REGION` | a version |
+//! | | `iPOSITION.ID` | an [imported](super::import) version |
 //! | | `null` | the version in an unversioned bucket |
 //! | | `tags/VERSION` | tags set after the version was written |
 //! | | `tags/VERSION/acl` | an ACL set after the version was written |
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::{RegionId, SubKey};
 use crate::model::limits;
 pub use crate::model::objects::chunk::ChunkId;
+use crate::model::objects::import;
 use crate::model::objects::lock::Lock;
 use crate::model::objects::sse::{self, Encryption, Segment};
 use crate::model::objects::storage_class::{CLASS_HEADER, RESTORE_HEADER};
@@ -191,6 +193,7 @@ impl ObjectVersion {
                 LOCK,
                 UPLOAD,
                 RELEASE,
+                import::MARK,
                 CLASS_HEADER,
                 RESTORE_HEADER,
             ]

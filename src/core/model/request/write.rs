@@ -146,6 +146,7 @@ impl WriteRequest {
             | Operation::Erase { .. } => Permission::DeleteRecord,
             Operation::PutObject { .. }
             | Operation::RestoreObject { .. }
+            | Operation::Import { .. }
             | Operation::Release(_)
             | Operation::UpdateUpload { .. } => Permission::PutObject,
             Operation::RemoveObjectVersion { .. } | Operation::ExpireVersion { .. } => {

@@ -9,8 +9,6 @@ use super::open_enum;
 use crate::error::ClientError;
 use crate::node::{NodeClient, Request, RequestPath};
 
-const PATH: &str = "/v1/cluster/imports";
-
 /// A bucket in another S3 store, and the credentials that can read it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -132,32 +130,39 @@ open_enum! {
     }
 }
 
+fn import_path(bucket: &str) -> RequestPath {
+    RequestPath::new("/v1/cluster/import").query("namespace", bucket)
+}
+
 impl NodeClient {
     /// Starts or repeats the import into an existing bucket. When the call returns, every region
     /// serves the objects of the source.
     pub async fn start_import(&self, bucket: &str, start: &StartImport) -> Result<Import, ClientError> {
-        let request = Request::json(Method::PUT, RequestPath::new(PATH).segment(bucket)?, start);
+        let request = Request::json(Method::PUT, import_path(bucket), start);
         self.send_json(request, &format!("start the import of {bucket}"))
             .await
     }
 
     /// Fetches the progress of a bucket's import.
     pub async fn import(&self, bucket: &str) -> Result<Import, ClientError> {
-        let request = Request::get(RequestPath::new(PATH).segment(bucket)?);
+        let request = Request::get(import_path(bucket));
         self.send_json(request, &format!("get the import of {bucket}"))
             .await
     }
 
     /// Fetches the imports that have not been finished.
     pub async fn imports(&self) -> Result<Imports, ClientError> {
-        self.send_json(Request::get(RequestPath::new(PATH)), "list the imports")
-            .await
+        self.send_json(
+            Request::get(RequestPath::new("/v1/cluster/imports")),
+            "list the imports",
+        )
+        .await
     }
 
     /// Detaches a bucket from its source, which deletes the credentials and resumes lifecycle rules.
     /// Requires `force` unless the latest run has succeeded.
     pub async fn finish_import(&self, bucket: &str, force: bool) -> Result<(), ClientError> {
-        let path = RequestPath::new(PATH).segment(bucket)?.query_flag("force", force);
+        let path = import_path(bucket).query_flag("force", force);
         self.request_empty(Method::DELETE, path, &format!("finish the import of {bucket}"))
             .await
     }

@@ -3,6 +3,8 @@
 //!
 //! A rejected request leaves the commit and the overlay unchanged.
 
+mod import;
+
 use std::borrow::Cow;
 use std::iter::once;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use crate::inject_bug;
 use crate::model::causality::{VersionVector, are_predecessors_stable};
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::namespaces::usage::{Growth, QuotaExceeded};
+use crate::model::objects::import::{ImportFlag, without_mark};
 use crate::model::objects::lock::{Lock, LockChange, LockRejection};
 use crate::model::objects::object::{
     ACL, ObjectTags, ObjectValue, ObjectVersion, acl_sub_key, delete_marker_id, is_same_version,
@@ -111,7 +114,7 @@ impl Preparation {
         }
         if let Some(exceeded) = exceeded
             .iter()
-            .find(|exceeded| exceeded.forbids(workspace.batch_growth()))
+            .find(|exceeded| self.is_over_quota && exceeded.forbids(workspace.batch_growth()))
         {
             self.roll_back(workspace, changes);
             return Ok(Err(exceeded.clone()));
@@ -213,7 +216,7 @@ impl Preparation {
                 } else {
                     null_version()
                 };
-                let value = ObjectValue::Version(Arc::clone(version));
+                let value = ObjectValue::Version(without_mark(version));
                 self.write_parts(workspace, request, once(Delta::ObjectPut { part, value }))
             }
             Operation::RemoveObjectVersion { id } => self.remove_version(workspace, request, id, None),
@@ -226,6 +229,7 @@ impl Preparation {
             Operation::RestoreObject { id, hlc, version } => {
                 self.restore_version(workspace, request, id, *hlc, version)
             }
+            Operation::Import { import, id, change } => self.import(workspace, request, *import, id, change),
             Operation::Drop(collection) => self.write_if_stored(workspace, request, Delta::Drop(*collection)),
             Operation::Sweep(purge) => self.write_if_stored(workspace, request, Delta::Purge(purge.clone())),
             Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff),
@@ -382,7 +386,9 @@ impl Preparation {
                 Ok(new) => {
                     let part = id.clone();
                     let hlc = visible.hlc;
-                    let value = ObjectValue::Version(Arc::new(version.with_lock(new)));
+                    let mut version = version.with_lock(new);
+                    version.set_import_flag(ImportFlag::LockChanged);
+                    let value = ObjectValue::Version(Arc::new(version));
                     put = Some(Delta::ObjectRestore { part, hlc, value });
                 }
             }
@@ -422,14 +428,16 @@ impl Preparation {
             merged => Arc::new(version.with_lock(merged)),
         };
         let part = id.clone();
-        let value = ObjectValue::Version(version);
         // Last-writer-wins converges only if a write outranks the versions that it replaces, and if
         // later writes outrank it.
         let needs_new_timestamp = *id == null_version()
-            && (hlc >= self.commit.hlc || workspace.row(&request.record().sub_row(id.clone()))?.is_some());
+            && ((hlc >= self.commit.hlc && !version.is_imported())
+                || workspace.row(&request.record().sub_row(id.clone()))?.is_some());
         let put = if needs_new_timestamp {
+            let value = ObjectValue::Version(without_mark(&version));
             Delta::ObjectPut { part, value }
         } else {
+            let value = ObjectValue::Version(version);
             Delta::ObjectRestore { part, hlc, value }
         };
         self.write_parts(workspace, request, once(put).chain(attribute_removals(id)))

@@ -47,6 +47,11 @@ pub trait FieldValue: Clone + PartialEq {
         false
     }
 
+    /// Returns whether the value was copied from another store.
+    fn is_from_import(&self) -> bool {
+        false
+    }
+
     /// Implements [`Row::entity_tag`] for rows with this value type.
     fn entity_tag(row: &FieldRow<Self>) -> Option<String> {
         row.entity_tag()
@@ -90,10 +95,13 @@ pub struct FieldVersion<V = Bytes> {
     pub expires_at: Option<WallTime>,
 }
 
-impl<V> FieldVersion<V> {
+impl<V: FieldValue> FieldVersion<V> {
     /// Returns the client-visible version.
     #[must_use]
     pub fn version(&self) -> Version {
+        if self.value.is_from_import() {
+            return Version::imported(self.hlc);
+        }
         Version {
             hlc: self.hlc,
             region: self.dot.replica.region,

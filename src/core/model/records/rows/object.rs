@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::inject_bug;
 use crate::model::causality::Dot;
 use crate::model::ids::SubKey;
 use crate::model::objects::object::{ChunkId, NULL_VERSION, ObjectBytes, ObjectValue, ObjectVersion};
@@ -18,14 +19,19 @@ use crate::model::time::Hlc;
 
 /// Returns the last-writer-wins sort key for a write to an object's `null` version. A lifecycle
 /// expiration sorts just above the version that it expired, so that every newer write wins over the
-/// expiration.
-fn rank(written: &FieldVersion<ObjectValue>) -> (Version, bool, Dot) {
-    match written.value {
+/// expiration. Imported versions sort below all other writes.
+fn rank(written: &FieldVersion<ObjectValue>) -> (bool, Version, bool, Dot) {
+    let (version, is_expiration) = match written.value {
         ObjectValue::Tombstone {
             expired: Some(expired),
-        } => (expired, true, written.dot),
-        _ => (written.version(), false, written.dot),
-    }
+        } => (expired, true),
+        _ => (written.version(), false),
+    };
+    inject_bug!(
+        ImportWinsByTimestamp,
+        return (true, version, is_expiration, written.dot)
+    );
+    (!version.is_imported(), version, is_expiration, written.dot)
 }
 
 /// Resolves concurrent writes to an object's `null` version after a merge or join. Keeps only the
@@ -88,6 +94,10 @@ impl FieldValue for ObjectValue {
     fn overhead_bytes(&self) -> u64 {
         self.version()
             .map_or_else(|| self.size_bytes() as u64, FieldValue::overhead_bytes)
+    }
+
+    fn is_from_import(&self) -> bool {
+        self.version().is_some_and(|version| version.is_imported())
     }
 
     fn is_tombstone(&self) -> bool {

@@ -11,6 +11,7 @@ use crate::model::ids::SubKey;
 use crate::model::limits;
 use crate::model::objects::ObjectStorage;
 use crate::model::objects::bucket::Versioning;
+use crate::model::objects::import::ImportChange;
 use crate::model::objects::lock::LockChange;
 use crate::model::objects::object::{ObjectVersion, null_version, pair_bytes};
 use crate::model::records::change::{Content, DOT_BYTES};
@@ -166,6 +167,14 @@ pub enum Operation {
     /// Makes the transaction a release barrier: every region applies these changes before the
     /// transaction's commit. Must be the last operation, and has no result. Requires feature level 3.
     Release(Arc<Frontier>),
+    /// Changes an object version for an import. Requires feature level 3.
+    Import {
+        /// ID of the bucket's import.
+        import: u64,
+        /// Sub-key of the version.
+        id: SubKey,
+        change: Box<ImportChange>,
+    },
 }
 
 impl Operation {
@@ -229,6 +238,7 @@ impl Operation {
             | Self::SetObjectStorage { .. }
             | Self::RestoreObject { .. }
             | Self::LockObject { .. }
+            | Self::Import { .. }
             | Self::Release(_)
             | Self::ExpireVersion { .. } => RecordType::Object,
             Self::UpdateUpload { .. } => RecordType::Upload,
@@ -269,9 +279,10 @@ impl Operation {
             Self::UpdateMap { set, remove } => set.len() + remove.len(),
             Self::UpdateUpload { set, remove } => set.len() + remove.len(),
             // The version, its tags, its ACL and its storage class.
-            Self::RemoveObjectVersion { .. } | Self::RestoreObject { .. } | Self::ExpireVersion { .. } => {
-                ROWS_PER_VERSION
-            }
+            Self::RemoveObjectVersion { .. }
+            | Self::RestoreObject { .. }
+            | Self::Import { .. }
+            | Self::ExpireVersion { .. } => ROWS_PER_VERSION,
             Self::Release(_) => 0,
             _ => 1,
         }
@@ -324,6 +335,15 @@ impl Operation {
             }
             // The delta has up to one balance per region.
             Self::Bounded(_) => limits::REGIONS_MAX * DOT_BYTES,
+            Self::Import { id, change, .. } => {
+                let value_bytes = match &**change {
+                    ImportChange::Put { version, .. } => version.size_bytes(),
+                    // Like a lock change, a refresh repeats the version.
+                    ImportChange::Refresh { .. } => limits::COMMIT_BYTES_MAX / 4,
+                    ImportChange::Prune { .. } | ImportChange::Exclude => VERSION_CHANGE_BYTES,
+                };
+                value_bytes + ROWS_PER_VERSION * id.as_str().len() + VERSION_CHANGE_BYTES
+            }
             Self::Release(frontier) => frontier.size_bytes(),
             _ => CHANGE_BYTES,
         }

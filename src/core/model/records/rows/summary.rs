@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::SubKey;
 use crate::model::objects::ObjectStorage;
+use crate::model::objects::import::imported_id;
 use crate::model::objects::object::{NULL_VERSION, is_version, version_id};
 use crate::model::records::change::has_expired;
 use crate::model::records::record::{RecordType, RowId, Version};
@@ -168,6 +169,9 @@ impl ObjectSummary {
     #[must_use]
     pub fn sort_key(&self) -> SubKey {
         match self.id.as_str() {
+            NULL_VERSION if self.version.is_imported() => {
+                imported_id(self.version.hlc, NULL_VERSION).expect("null is a usable version ID")
+            }
             NULL_VERSION => version_id(self.version),
             _ => self.id.clone(),
         }

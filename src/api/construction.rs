@@ -12,11 +12,13 @@ use atoll_core::model::limits;
 use atoll_core::model::objects::Day;
 use atoll_objects::{MissingObjects, Objects};
 use atoll_services::{ClusterMetadata, ServiceLayer};
+use parking_lot::Mutex;
 
 use crate::placements::EngineRouter;
 use crate::relay::Relay;
 use crate::responses::region_header;
 use crate::s3::access_log::AccessLogBuffer;
+use crate::s3::import::{ImportAdmin, ImportContext, SourceConnector};
 use crate::s3::request::hosts::{HostNames, LOCAL_WEBSITE_DOMAIN};
 use crate::s3::state::S3Api;
 use crate::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
@@ -29,6 +31,7 @@ pub struct EngineApiParts<'a> {
     pub state: &'a EngineState,
     pub coordinator: &'a Coordinator,
     pub objects: Objects,
+    pub import_sources: SourceConnector,
     pub services: &'a ServiceLayer,
     pub metadata: &'a ClusterMetadata,
     pub engines: Arc<EngineRouter>,
@@ -43,8 +46,8 @@ impl EngineApi {
         let settings = Arc::new(api_settings(parts.config, state));
         let security = Arc::new(parts.security());
         let data = parts.data_api(&settings, &security);
-        let cluster = parts.cluster_api(&settings, &security);
-        let s3 = parts.s3_api(&settings, &security);
+        let s3 = Arc::new(parts.s3_api(&settings, &security));
+        let cluster = parts.cluster_api(&settings, &security, &s3);
         let health = HealthApi {
             identity: state.identity,
             namespaces: Arc::clone(&state.namespaces),
@@ -70,7 +73,7 @@ impl EngineApi {
         };
         Arc::new(Self {
             native: Arc::new(native),
-            s3: Arc::new(s3),
+            s3,
         })
     }
 }
@@ -114,7 +117,12 @@ impl EngineApiParts<'_> {
         }
     }
 
-    fn cluster_api(&self, settings: &Arc<ApiSettings>, security: &Arc<Security>) -> ClusterApi {
+    fn cluster_api(
+        &self,
+        settings: &Arc<ApiSettings>,
+        security: &Arc<Security>,
+        s3: &Arc<S3Api>,
+    ) -> ClusterApi {
         let node_admin = &self.services.node_admin;
         ClusterApi {
             engines: Arc::clone(&self.engines),
@@ -145,6 +153,7 @@ impl EngineApiParts<'_> {
             placement_admin: Arc::clone(&self.services.placement_admin),
             region_admin: Arc::clone(&self.services.region_admin),
             upgrades: Arc::clone(&self.metadata.upgrades),
+            imports: ImportAdmin(Arc::clone(s3)),
             erasures: Arc::clone(&self.services.erasures),
             merge_handlers: Arc::clone(&self.metadata.merge_handlers),
             kms_keys: Arc::clone(&self.metadata.kms_keys),
@@ -189,6 +198,16 @@ impl EngineApiParts<'_> {
                 counters: Arc::clone(&self.state.counters),
             },
             objects: self.objects.clone(),
+            imports: ImportContext {
+                connector: Arc::clone(&self.import_sources),
+                iam: Arc::clone(&self.coordinator.iam),
+                store: Arc::clone(&self.state.database.store),
+                partitions: Arc::clone(&self.state.partitions),
+                erasures: Arc::clone(&self.services.erasures.records),
+                counters: Arc::clone(&self.state.counters),
+                sources: Mutex::default(),
+                known_erasures: Mutex::default(),
+            },
             access_logs: AccessLogBuffer::new(&self.config.objects, Arc::clone(&self.state.counters)),
             tracer: Arc::clone(&self.state.tracer),
             observer: Arc::clone(&self.observer),

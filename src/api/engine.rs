@@ -63,6 +63,11 @@ impl EngineApi {
         delivery::start(Arc::clone(&self.s3), supervisor);
     }
 
+    /// Starts the worker that imports buckets from other S3 stores.
+    pub fn start_imports(&self, supervisor: &Supervisor) {
+        s3::import::start(Arc::clone(&self.s3), supervisor);
+    }
+
     /// Delivers the buffered access log records. Must precede the draining of the partitions.
     pub fn flush_access_logs(&self, deadline: Instant) -> BoxFuture<'_, ()> {
         Box::pin(delivery::flush(&self.s3, deadline))

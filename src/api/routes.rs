@@ -34,6 +34,7 @@ fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
         cluster::conflict_restore::ENDPOINTS,
         cluster::tenants::ENDPOINTS,
         cluster::erasures::ENDPOINTS,
+        cluster::imports::ENDPOINTS,
         cluster::departures::ENDPOINTS,
         cluster::roles::ENDPOINTS,
         cluster::placements::ENDPOINTS,

@@ -38,6 +38,7 @@ use bytes::Bytes;
 
 use crate::placements::{EngineRouter, Residency};
 use crate::relay::Relay;
+use crate::s3::import::ImportAdmin;
 use crate::s3::request::hosts::HostNames;
 use crate::v1::auth::throttle::SignInThrottle;
 
@@ -164,6 +165,7 @@ pub struct ClusterApi {
     pub placements: Arc<PlacementRouter>,
     pub(crate) placement_admin: Arc<PlacementAdmin>,
     pub erasures: Arc<ErasureService>,
+    pub(crate) imports: ImportAdmin,
     pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub kms_keys: Arc<KmsKeys>,
     pub backups: Arc<BackupService>,

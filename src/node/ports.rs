@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use atoll_api::s3::import::SourceConnector;
 use atoll_auth::audit::AuditLog;
 use atoll_cluster::metadata::AccessRules;
 use atoll_cluster::state::Continuity;
@@ -39,6 +40,8 @@ pub struct NodePorts {
     pub network: Arc<dyn Network>,
     /// Transport for the deliveries of sinks.
     pub sinks: Arc<dyn SinkConnector>,
+    /// Creates the clients for the sources of imports.
+    pub import_sources: SourceConnector,
     /// Executor for work that may block on disk I/O.
     pub blocking: BlockingWork,
     /// Number of applied entries that each Raft log retains. Normally
@@ -87,6 +90,7 @@ impl NodePorts {
             cold: self.cold.clone(),
             network: Arc::clone(&self.network),
             sinks: Arc::clone(&self.sinks),
+            import_sources: Arc::clone(&self.import_sources),
             blocking: self.blocking,
             raft_entries_kept: self.raft_entries_kept,
             supported_level: self.supported_level,
@@ -115,6 +119,7 @@ pub struct EnginePorts {
     pub(crate) cold: Option<ColdTier>,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) sinks: Arc<dyn SinkConnector>,
+    pub(crate) import_sources: SourceConnector,
     pub(crate) blocking: BlockingWork,
     pub(crate) raft_entries_kept: u64,
     pub(crate) supported_level: FeatureLevel,

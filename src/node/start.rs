@@ -407,6 +407,7 @@ impl NodeResources {
             cold: None,
             network: Arc::<QuicNetwork>::clone(&network),
             sinks: Arc::new(NetworkSinks),
+            import_sources: Arc::new(atoll_api::s3::import::connect),
             blocking: BlockingWork::Threads,
             raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
             supported_level: FeatureLevel::LATEST,

@@ -92,6 +92,7 @@ pub fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         committer: Arc::new(InlineCommitter(Arc::<MemoryStore>::clone(store))),
         network: Arc::new(NullNetwork),
         sinks: Arc::new(NetworkSinks),
+        import_sources: Arc::new(atoll_api::s3::import::connect),
         blocking: BlockingWork::Inline,
         raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
         supported_level: FeatureLevel::LATEST,

@@ -44,6 +44,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_services::backup::batch::Blob>();
     sampler.add::<atoll_services::backup::manifest::Reference>();
     sampler.add::<atoll_services::backup::manifest::Root>();
+    sampler.add::<atoll_api::s3::import::ImportProgress>();
+    sampler.add::<atoll_core::model::objects::import::BucketImport>();
     sampler.add::<atoll_cluster::metadata::DnsDrain>();
     sampler.add::<atoll_cluster::internals::RetentionCap>();
     sampler.add::<atoll_cluster::metadata::TenantName>();

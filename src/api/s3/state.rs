@@ -19,6 +19,7 @@ use atoll_services::access::KmsKeys;
 use crate::observer::RequestObserver;
 use crate::placements::EngineRouter;
 use crate::s3::access_log::AccessLogBuffer;
+use crate::s3::import::ImportContext;
 use crate::state::{ApiSettings, Security};
 
 /// State of the S3 operations.
@@ -46,6 +47,7 @@ pub struct S3Api {
     pub lookups: RemoteLookups,
     pub objects: Objects,
     pub access_logs: AccessLogBuffer,
+    pub(crate) imports: ImportContext,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) observer: Arc<dyn RequestObserver>,
     pub(crate) settings_store: Arc<SettingsStore>,

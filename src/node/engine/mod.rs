@@ -115,6 +115,7 @@ impl Engine {
             state: &components.handles,
             coordinator: &components.coordinator,
             objects: object_service,
+            import_sources: Arc::clone(&base.ports.import_sources),
             services: &components.services,
             metadata,
             engines: Arc::clone(router),
@@ -178,6 +179,7 @@ impl Engine {
         };
         services.start_erasures(handles, coordinator, parts, &subtrees.erasure);
         self.api.start_access_logs(&subtrees.objects);
+        self.api.start_imports(&subtrees.objects);
         services.feeds.start(&subtrees.feeds);
         services.sinks.start(&subtrees.feeds);
         services.backups.start(&subtrees.backup);

@@ -108,6 +108,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("objects/orphaned-uploads", Worker, false, Nothing),
     ("objects/scrubber", Worker, false, Nothing),
     ("objects/access-logs", Worker, false, Nothing),
+    ("objects/imports", Worker, false, Nothing),
     ("packs/packer", Worker, false, Nothing),
     ("packs/compactor", Worker, false, Nothing),
     ("packs/repairer", Worker, false, Nothing),

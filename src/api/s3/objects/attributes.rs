@@ -11,10 +11,10 @@ use s3s::dto::{
 
 use crate::s3::objects::encryption::{Purpose, unlock_for_read};
 use crate::s3::objects::reading::check_conditions;
-use crate::s3::objects::versions::{require_present, visible_version_id};
+use crate::s3::objects::versions::{require_present, version_id, visible_version_id};
 use crate::s3::protocol::checksums;
 use crate::s3::protocol::errors::S3Result;
-use crate::s3::request::call::{Call, key, time, version_id};
+use crate::s3::request::call::{Call, key, time};
 use crate::s3::security::permissions::AccessAttempt;
 
 pub(in crate::s3) async fn get(
@@ -30,7 +30,7 @@ pub(in crate::s3) async fn get(
         ..AccessAttempt::new("GetObject", &bucket.name, Some(&input.key))
     };
     let reading = call.authorize(&reading).await?;
-    let id = version_id(input.version_id.as_deref())?;
+    let id = version_id(&bucket.settings, input.version_id.as_deref())?;
     let found = call.version(&bucket, &key, id.clone()).await?;
     let mut view = require_present(&bucket, found, id.is_some())?;
     call.authorize_version(&reading, (&bucket.name, &key), &view)?;

@@ -18,9 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::s3::objects::conditions::DeleteConditions;
+use crate::s3::objects::versions::version_id;
 use crate::s3::objects::writing::{Deleted, delete_one};
 use crate::s3::protocol::errors::{S3Error, S3Result, error, malformed_xml};
-use crate::s3::request::call::{Call, OpenBucket, no_such_bucket, version_id};
+use crate::s3::request::call::{Call, OpenBucket, no_such_bucket};
 use crate::s3::request::retries::recover_delete;
 use crate::s3::security::permissions::AccessAttempt;
 
@@ -79,7 +80,11 @@ impl BulkDelete<'_> {
             Err(err) if call.is_retry() && is_missing_bucket(&err) => None,
             opened => Some(opened?),
         };
-        let id = version_id(version)?;
+        let settings = bucket
+            .as_ref()
+            .map(|bucket| Arc::clone(&bucket.settings))
+            .unwrap_or_default();
+        let id = version_id(&settings, version)?;
         // Logged first, because a delete can take effect after a timeout or a disconnect.
         call.audit_object(
             "s3.DeleteObject",

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use atoll_core::model::ids::{Key, SubKey};
 use atoll_core::model::limits;
+use atoll_core::model::objects::import::ImportFlag;
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::objects::sse::Encryption;
 use atoll_core::model::request::Precondition;
@@ -27,12 +28,14 @@ use s3s::{S3Request, S3Response};
 use crate::s3::buckets::lifecycle;
 use crate::s3::objects::conditions::RequestPreconditions;
 use crate::s3::objects::encryption::{Protection, Purpose};
+use crate::s3::objects::reading::open_data;
+use crate::s3::objects::versions::version_id;
 use crate::s3::objects::writing::{Written, write_version};
 use crate::s3::objects::{lock, storage_class, tags, versions};
 use crate::s3::protocol::checksums::{self, Algorithm, BodyHasher};
 use crate::s3::protocol::errors::{S3Error, S3Result, invalid_argument, invalid_request, not_implemented};
 use crate::s3::protocol::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
-use crate::s3::request::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
+use crate::s3::request::call::{Call, OpenBucket, key, precondition_failed, time};
 use crate::s3::request::{retries, routing};
 use crate::s3::security::acl;
 use crate::s3::security::permissions::AccessAttempt;
@@ -95,7 +98,7 @@ pub(in crate::s3) async fn source(call: &Call) -> Result<Source, S3Error> {
     let bucket = reader.open(bucket, context).await?;
     bucket.check_owner(headers.get("x-amz-source-expected-bucket-owner"))?;
     let key = key(&name)?;
-    let id = version_id(id.as_deref())?;
+    let id = version_id(&bucket.settings, id.as_deref())?;
     let found = reader.version(&bucket, &key, id.clone()).await?;
     if id.is_some() && found.as_ref().is_some_and(|found| found.version.is_delete_marker) {
         let detail = "the copy source is a delete marker: specify another version";
@@ -143,19 +146,16 @@ pub(in crate::s3) async fn store_range(
 ) -> Result<Stored, S3Error> {
     let objects = &call.api.objects;
     let size = range.end - range.start;
-    let version = &source.view.version;
     let admission = &call.authorized().admission;
-    let reader = &source.reader(call).api.objects;
-    let data_key = source.protection.data_key.clone();
-    let opening = reader.open(
-        &source.bucket.name,
-        &source.key,
-        version,
-        data_key,
+    let object = (&source.bucket, &source.key);
+    let bytes = open_data(
+        source.reader(call),
+        object,
+        &source.view,
+        &source.protection,
         range,
-        admission,
-    );
-    let bytes = opening.await?;
+    )
+    .await?;
     let storing = objects.store_sealed(to, Some(size), bytes, sealer, on_data, admission);
     storing.await.map_err(|err| match err {
         StoreFailure::Body(err) | StoreFailure::Region(err) => S3Error::from(err),
@@ -291,7 +291,8 @@ async fn store(
         requested.filter(|requested| Some(*requested) != existing)
     };
     let to = call.destination(bucket, key);
-    if requested.is_none() && source.is_same_object(bucket, key) {
+    let is_stored = !source.view.version.has_import_flag(ImportFlag::AtSource);
+    if requested.is_none() && is_stored && source.is_same_object(bucket, key) {
         let parts = [Arc::clone(&source.view.version)];
         let admission = &call.authorized().admission;
         return Ok(call.api.objects.join(&to, &parts, admission).await?);

@@ -5,6 +5,7 @@
 
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
+use atoll_core::model::objects::import::client_version_id;
 use atoll_core::model::records::rows::ObjectSummary;
 use atoll_core::model::results::{ListedObject, ObjectPage};
 use base64::Engine as _;
@@ -18,6 +19,7 @@ use s3s::dto::{
 };
 use s3s::xml::{SerResult, SerializeContent as _, Serializer};
 
+use crate::s3::import::{ReadThrough, is_loop_probe};
 use crate::s3::objects::storage_class;
 use crate::s3::protocol::errors::{S3Error, S3Result, internal, invalid_argument};
 use crate::s3::protocol::headers::NAME_ENCODE_SET;
@@ -107,10 +109,19 @@ pub(in crate::s3) async fn read(
         after: page.after,
         limit: page.limit,
     };
+    if is_loop_probe(&bucket.settings, &listing.prefix) {
+        return Err(invalid_argument("a bucket cannot be imported into itself"));
+    }
     let query = ObjectQuery::Listing(listing);
     if !query.is_bounded() {
         let detail = "prefix, delimiter and marker must each be at most 1024 bytes";
         return Err(invalid_argument(detail));
+    }
+    if let ObjectQuery::Listing(listing) = &query
+        && listing.kind != ObjectListingKind::Uploads
+        && let Some(source) = ReadThrough::open(call, bucket)?
+    {
+        return Ok(source.list(listing).await?);
     }
     Ok(call.query(bucket, query).await?.into_objects()?)
 }
@@ -318,7 +329,7 @@ fn write_versions(
                     key: Some(name),
                     last_modified: Some(time(summary.version.hlc.wall())),
                     owner: Some(owner.clone()),
-                    version_id: Some(summary.id.to_string()),
+                    version_id: Some(client_version_id(&summary.id)),
                 };
                 xml.content("DeleteMarker", &marker)?;
             }
@@ -347,7 +358,7 @@ fn version(
         size: i64::try_from(summary.size).ok(),
         storage_class: Some(summary.storage.class.to_string().into()),
         restore_status: storage_class::restore_status(call, summary.storage),
-        version_id: Some(summary.id.to_string()),
+        version_id: Some(client_version_id(&summary.id)),
         ..ObjectVersion::default()
     }
 }

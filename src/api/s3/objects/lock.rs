@@ -20,12 +20,12 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::s3::objects::versions::require_present;
+use crate::s3::objects::versions::{require_present, version_id};
 use crate::s3::protocol::errors::{
     S3Error, S3Result, custom_error, error, invalid_argument, invalid_request, malformed_xml,
 };
 use crate::s3::protocol::headers::{add_header, format_time, header_text};
-use crate::s3::request::call::{Call, LAST_SECOND, OpenBucket, key, version_id};
+use crate::s3::request::call::{Call, LAST_SECOND, OpenBucket, key};
 use crate::s3::security::permissions::AccessAttempt;
 
 const HOLD_ON: &str = "ON";
@@ -334,7 +334,9 @@ impl Target {
         let bucket = call.bucket_for(&attempt).await?;
         require_enabled(&bucket)?;
         let key = key(name)?;
-        let found = call.version(&bucket, &key, version_id(version)?).await?;
+        let found = call
+            .version(&bucket, &key, version_id(&bucket.settings, version)?)
+            .await?;
         let view = require_present(&bucket, found, version.is_some())?;
         Ok(Self { bucket, key, view })
     }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Key;
+use atoll_core::model::objects::import::ImportFlag;
 use atoll_core::model::objects::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
 use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::results::ObjectView;
@@ -16,9 +17,10 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Response};
 
 use crate::s3::buckets::lifecycle;
+use crate::s3::import::{ObjectData, ReadThrough};
 use crate::s3::objects::conditions::{self, RequestPreconditions, Unmet};
 use crate::s3::objects::encryption::{Protection, Purpose, unlock_for_read};
-use crate::s3::objects::versions::{require_present, visible_version_id};
+use crate::s3::objects::versions::{require_present, version_id, visible_version_id};
 use crate::s3::objects::{lock, storage_class, tags};
 use crate::s3::protocol::checksums;
 use crate::s3::protocol::errors::{
@@ -26,7 +28,7 @@ use crate::s3::protocol::errors::{
 };
 use crate::s3::protocol::headers::{add_header, http_date, is_valid_header_name, parse_date};
 use crate::s3::protocol::rewriting::EXPIRES_PARAMETER;
-use crate::s3::request::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
+use crate::s3::request::call::{Call, OpenBucket, key, precondition_failed, time};
 use crate::s3::security::guard;
 
 /// A resolved read: the object version, byte range and response headers.
@@ -95,7 +97,7 @@ pub(in crate::s3) fn check_conditions(
 async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Error> {
     let bucket = call.bucket().await?;
     let key = key(&input.key)?;
-    let id = version_id(input.version_id.as_deref())?;
+    let id = version_id(&bucket.settings, input.version_id.as_deref())?;
     let found = call.version(&bucket, &key, id.clone()).await?;
     let mut view = require_present(&bucket, found, id.is_some())?;
     let purpose = if call.head.method == Method::HEAD && input.checksum_mode.is_none() {
@@ -288,21 +290,45 @@ fn part_range(version: &ObjectVersion, index: usize) -> Option<Range<u64>> {
     Some(start..start + size)
 }
 
+/// Opens a byte range of a version, which can still be in the source of an import.
+pub(super) async fn open_data(
+    call: &Call,
+    (bucket, key): (&OpenBucket, &Key),
+    view: &ObjectView,
+    protection: &Protection,
+    range: Range<u64>,
+) -> Result<ObjectData, S3Error> {
+    if view.version.has_import_flag(ImportFlag::AtSource)
+        && let Some(source) = ReadThrough::open(call, bucket)?
+    {
+        return Ok(source.data(key, view, range).await?);
+    }
+    let admission = &call.authorized().admission;
+    let data_key = protection.data_key.clone();
+    let opening = call
+        .api
+        .objects
+        .open(&bucket.name, key, &view.version, data_key, range, admission);
+    let data: ObjectData = Box::pin(opening.await?);
+    Ok(data)
+}
+
 pub(in crate::s3) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Response<GetObjectOutput>> {
     let object = read(call, input).await?;
     storage_class::check_readable(call, &object.view.version)?;
     let mut body = None;
     if !object.range.is_empty() {
-        let bucket = &object.bucket.name;
-        let version = &object.view.version;
-        let objects = &call.api.objects;
-        let admission = &call.authorized().admission;
-        let data_key = object.protection.data_key.clone();
-        let range = object.range.clone();
-        let opening = objects.open(bucket, &object.key, version, data_key, range, admission);
-        let pieces = opening.await?;
+        let target = (&object.bucket, &object.key);
+        let pieces = open_data(
+            call,
+            target,
+            &object.view,
+            &object.protection,
+            object.range.clone(),
+        )
+        .await?;
         // Hold the admission permit until the client has received the whole body.
-        let admission = admission.clone();
+        let admission = call.authorized().admission.clone();
         let pieces = pieces.map_ok(move |piece| {
             let _held = &admission;
             piece

@@ -12,9 +12,10 @@ use s3s::xml::{Deserialize as _, Deserializer};
 use s3s::{S3ErrorCode, S3Response};
 
 use crate::s3::objects::versions;
+use crate::s3::objects::versions::version_id;
 use crate::s3::protocol::errors::{S3Error, S3Result, error, malformed_xml};
 use crate::s3::protocol::xml;
-use crate::s3::request::call::{Call, OpenBucket, key, no_such_key, version_id};
+use crate::s3::request::call::{Call, OpenBucket, key, no_such_key};
 use crate::s3::request::retries;
 use crate::s3::security::permissions::{AccessAttempt, permission};
 
@@ -134,7 +135,7 @@ pub(in crate::s3) async fn resolve_version(
     id: Option<&str>,
 ) -> Result<(Key, ObjectView), S3Error> {
     let key = key(name)?;
-    let id = version_id(id)?;
+    let id = version_id(&bucket.settings, id)?;
     let view = call.version(bucket, &key, id.clone()).await?;
     let view = versions::require_present(bucket, view, id.is_some())?;
     Ok((key, view))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use atoll_core::model::causality::SessionToken;
 use atoll_core::model::ids::{Key, SubKey};
 use atoll_core::model::objects::bucket::Versioning;
+use atoll_core::model::objects::import::parse_imported_id;
 use atoll_core::model::objects::object::{self, NULL_VERSION, ObjectVersion};
 use atoll_core::model::records::Version;
 use atoll_core::model::request::{Applied, Operation, Precondition, WriteEffect};
@@ -18,6 +19,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, TrailingHeaders};
 use crate::s3::buckets::lifecycle;
 use crate::s3::objects::conditions::{DeleteConditions, RequestPreconditions};
 use crate::s3::objects::encryption::Protection;
+use crate::s3::objects::versions::version_id;
 use crate::s3::objects::{lock, storage_class, tags, versions};
 use crate::s3::protocol::checksums::{
     Algorithm, BodyDigests, BodyHasher, ExpectedDigests, add_headers, check_length, declared_length,
@@ -26,7 +28,7 @@ use crate::s3::protocol::errors::{
     S3Error, S3Result, body_signature_error, error, invalid_argument, invalid_request,
 };
 use crate::s3::protocol::headers::{parse_date, stored_headers, stored_metadata};
-use crate::s3::request::call::{Call, OpenBucket, key, precondition_failed, version_id};
+use crate::s3::request::call::{Call, OpenBucket, key, precondition_failed};
 use crate::s3::request::retries::recover_delete;
 use crate::s3::security::acl;
 use crate::s3::security::permissions::AccessAttempt;
@@ -307,10 +309,17 @@ pub(in crate::s3) async fn delete_one(
     call: &Call,
     mut bucket: OpenBucket,
     name: &str,
-    id: Option<SubKey>,
+    mut id: Option<SubKey>,
     mut expected: DeleteConditions,
 ) -> Result<Deleted, S3Error> {
     let key = key(name)?;
+    let mut is_marker = false;
+    if let Some(id) = id.as_mut().filter(|_| bucket.settings.has_imported_versions()) {
+        let located = Box::pin(versions::locate(call, &bucket, &key, id)).await?;
+        (*id, is_marker) = located;
+        // A concurrent copy of the version in the home region would win over its removal.
+        bucket.at_home |= parse_imported_id(id).is_some() && bucket.settings.import().is_some();
+    }
     let needs_read = expected.size.is_some() || expected.modified.is_some();
     // No barrier covers the delete marker of a lifecycle rule, or a region that has only just joined.
     if let Some(id) = &id
@@ -354,7 +363,7 @@ pub(in crate::s3) async fn delete_one(
         let retry = lock::removal(call, (&bucket, &key), &removed, Precondition::None);
         applied = call.write(&bucket, &key, retry).await?;
     }
-    let is_marker = applied
+    is_marker |= applied
         .iter()
         .any(|applied| applied.effect == WriteEffect::DeleteMarkerRemoved);
     Ok(Deleted {
@@ -366,7 +375,7 @@ pub(in crate::s3) async fn delete_one(
 async fn delete_requested(call: &Call, input: &DeleteObjectInput) -> S3Result<Deleted> {
     let bucket = call.bucket().await?;
     let key = key(&input.key)?;
-    let id = version_id(input.version_id.as_deref())?;
+    let id = version_id(&bucket.settings, input.version_id.as_deref())?;
     let modified = call
         .head
         .headers

@@ -10,7 +10,6 @@ use atoll_core::model::causality::{Consistency, SessionToken};
 use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
 use atoll_core::model::objects::lock::LockRejection;
-use atoll_core::model::objects::object::parse_version_id;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::records::RecordType;
 use atoll_core::model::request::{
@@ -38,8 +37,9 @@ use tokio::time::{Instant, timeout};
 use crate::access::Caller;
 use crate::body::RequestBody;
 use crate::public_url;
+use crate::s3::import::{ReadThrough, exclusion};
 use crate::s3::protocol::body::SharedBody;
-use crate::s3::protocol::errors::{S3Error, error, invalid_argument, invalid_request};
+use crate::s3::protocol::errors::{S3Error, error, invalid_request};
 use crate::s3::protocol::forms::FormFields;
 use crate::s3::protocol::headers::join_repeated;
 use crate::s3::request::gateway::Gateway;
@@ -424,9 +424,12 @@ impl Call {
         let query = ObjectQuery::Version {
             bucket: bucket.name.clone(),
             key: key.clone(),
-            id,
+            id: id.clone(),
         };
-        let found = self.query(bucket, query).await?.into_object()?;
+        let mut found = self.query(bucket, query).await?.into_object()?;
+        if let Some(source) = ReadThrough::open(self, bucket)? {
+            found = source.version(key, id.as_ref(), found).await?;
+        }
         if let Some(found) = &found {
             self.authorize_version(&bucket.context, (&bucket.name, key), found)?;
         }
@@ -496,17 +499,26 @@ impl Call {
         let deadline = Instant::now() + self.step_timeout();
         let namespaces = &self.api.namespaces;
         let mut retrier = RetryPolicy::REQUEST.start();
-        let (result, versioning) = loop {
+        let (result, versioning, exclusions) = loop {
             let settings = namespaces.read(&bucket.name, |config| config.bucket.clone());
             let settings = settings
                 .filter(|settings| settings.id == bucket.settings.id)
                 .ok_or_else(no_such_bucket)?;
-            let requests = writes.iter().cloned().map(|(condition, operation)| {
-                let operation = operation.with_versioning(settings.versioning);
-                WriteRequest {
-                    notifications: self.notifications(&settings, key, &operation),
-                    ..WriteRequest::new(bucket.name.clone(), key.clone(), condition, operation)
-                }
+            if let Some(source) = ReadThrough::at_level(self, &bucket.name, &settings, None)? {
+                source.prepare(key, &writes, &self.authorized().admission).await?;
+            }
+            let mut operations: Vec<_> = writes
+                .iter()
+                .cloned()
+                .map(|(condition, operation)| (condition, operation.with_versioning(settings.versioning)))
+                .collect();
+            if let Some(exclusion) = operations.last().and_then(|(_, last)| exclusion(&settings, last)) {
+                operations.insert(0, (Precondition::None, exclusion));
+            }
+            let exclusions = operations.len() - writes.len();
+            let requests = operations.into_iter().map(|(condition, operation)| WriteRequest {
+                notifications: self.notifications(&settings, key, &operation),
+                ..WriteRequest::new(bucket.name.clone(), key.clone(), condition, operation)
             });
             let request = bucket.request(Action::Write(Transaction {
                 writes: requests.collect(),
@@ -523,12 +535,14 @@ impl Call {
                         .pause_or(wait_until(|| namespaces.subscribe(), has_new_settings))
                         .await;
                 }
-                result => break (result?, settings.versioning),
+                result => break (result?, settings.versioning, exclusions),
             }
         };
         let written = result.into_written()?;
         let applied = written.outcome.map_err(|rejected| {
-            let condition = writes.get(rejected.position).map(|(condition, _)| condition);
+            let condition = writes
+                .get(rejected.position.saturating_sub(exclusions))
+                .map(|(condition, _)| condition);
             match (rejected.rejection, condition) {
                 (
                     WriteRejection::PreconditionFailed { current: None },
@@ -565,16 +579,6 @@ pub(in crate::s3) fn no_such_key() -> S3Error {
 pub(in crate::s3) fn precondition_failed() -> S3Error {
     let detail = "at least one of the pre-conditions you specified did not hold";
     error(S3ErrorCode::PreconditionFailed, detail)
-}
-
-/// Parses an optional version ID.
-///
-/// # Errors
-/// 400 if the ID is invalid.
-pub(in crate::s3) fn version_id(text: Option<&str>) -> Result<Option<SubKey>, S3Error> {
-    let Some(text) = text else { return Ok(None) };
-    let invalid = || invalid_argument("invalid version id specified");
-    parse_version_id(text).map(Some).ok_or_else(invalid)
 }
 
 /// The end of the year 9999, in Unix seconds. s3s panics on later dates.

@@ -13,6 +13,7 @@ use atoll_core::model::causality::Consistency;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
+use atoll_core::model::objects::import::client_version_id;
 use atoll_core::model::objects::object::parse_version_id;
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use atoll_core::model::request::{Action, Applied, Operation, Precondition, Query, Request, WriteEffect};
@@ -150,7 +151,7 @@ impl Call {
             {
                 repeated_removal_step(id)
             }
-            [.., (_, Operation::RemoveObjectVersion { id })] => id.to_string(),
+            [.., (_, Operation::RemoveObjectVersion { id })] => client_version_id(id),
             _ => String::new(),
         };
         invocation.has_submitted.store(true, Ordering::Relaxed);
@@ -330,7 +331,7 @@ pub(in crate::s3) async fn recover_delete(
         Err(error) if depends_on_data(&error) => error,
         result => return result,
     };
-    let Some(id) = version.and_then(parse_version_id) else {
+    let Some(id) = version.and_then(|id| SubKey::new(id).ok()) else {
         let applied = Box::pin(stored_success(call, key, position, ""))
             .await?
             .ok_or(error)?;

@@ -26,12 +26,14 @@ use crate::access::{self, Caller};
 use crate::audit::AuditReason;
 use crate::credentials::{CallerIdentity, Verified};
 use crate::problem::Code;
+use crate::s3::import::ReadThrough;
+use crate::s3::objects::versions::version_id;
 use crate::s3::objects::{lock, tags};
 use crate::s3::protocol::document_body::check_document;
 use crate::s3::protocol::errors::{S3Error, error, malformed_xml};
 use crate::s3::protocol::forms::FormFields;
 use crate::s3::protocol::headers::header_text;
-use crate::s3::request::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
+use crate::s3::request::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key};
 use crate::s3::security::guard;
 use crate::s3::security::permissions::{
     AccessAttempt, RequestedOperation, set_upload_values, supports_versions,
@@ -305,18 +307,28 @@ impl Call {
         name: &str,
         admission: &Admission,
     ) -> Result<Option<ObjectView>, S3Error> {
-        let (Ok(key), Ok(id)) = (key(name), version_id(attempt.version)) else {
+        let settings = self
+            .api
+            .namespaces
+            .read(attempt.bucket, |config| config.bucket.clone())
+            .unwrap_or_default();
+        let (Ok(key), Ok(id)) = (key(name), version_id(&settings, attempt.version)) else {
             return Ok(None);
         };
         let query = ObjectQuery::Version {
             bucket: attempt.bucket.clone(),
-            key,
-            id,
+            key: key.clone(),
+            id: id.clone(),
         };
-        let found = self
+        let mut found = self
             .read_for_policy(attempt, query, admission)
             .await?
             .into_object()?;
+        if let Some(source) =
+            ReadThrough::at_level(self, attempt.bucket, &settings, Some(Consistency::LocalQuorum))?
+        {
+            found = source.version(&key, id.as_ref(), found).await?;
+        }
         Ok(found.filter(|found| !found.version.is_delete_marker))
     }
 

@@ -17,6 +17,7 @@ pub(crate) mod encryption;
 pub(crate) mod erasures;
 mod exposure;
 pub(crate) mod homes;
+pub(crate) mod imports;
 pub(crate) mod invites;
 pub(crate) mod keys;
 pub(crate) mod kms;

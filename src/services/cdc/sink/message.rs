@@ -1,6 +1,7 @@
 //! The messages that sinks receive: AWS's S3 event JSON, and the events of change feeds.
 
 use atoll_core::model::cluster::placement::PlacementId;
+use atoll_core::model::objects::import::client_version_id;
 use atoll_core::model::objects::object::NULL_VERSION;
 use atoll_core::model::objects::{EventType, Notification};
 use atoll_core::model::services::{ChangeId, Event, Value};
@@ -75,7 +76,7 @@ fn s3_record(
     let key: String = form_urlencoded::byte_serialize(row.record.key.as_str().as_bytes()).collect();
     let mut object = json!({"key": key.replace("%2F", "/"), "sequencer": format!("{:016X}", change.hlc.0)});
     if let Some(id) = row.sub_key.as_ref().filter(|id| id.as_str() != NULL_VERSION) {
-        object["versionId"] = json!(id);
+        object["versionId"] = json!(client_version_id(id));
     }
     if let Some(Value::Object(view)) = value
         && !view.version.is_delete_marker

@@ -1,0 +1,312 @@
+//! Serves client requests for objects that are still in the source.
+//!
+//! Reads stream from the source and store nothing. A write that depends on a version copies it first.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_client::admin::imports::ImportCounts;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::ids::{Key, Namespace, SubKey};
+use atoll_core::model::objects::bucket::{Bucket, ObjectListing, ObjectListingKind};
+use atoll_core::model::objects::import::{ImportChange, ImportFlag, client_version_id, is_importable};
+use atoll_core::model::objects::object::NULL_VERSION;
+use atoll_core::model::request::{Operation, Precondition};
+use atoll_core::model::results::{ObjectPage, ObjectView};
+use atoll_runtime::admission::Admission;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::timeout;
+
+use crate::s3::import::copy::VersionCopy;
+use crate::s3::import::download::{Download, Verifier, describe, part_sizes};
+use crate::s3::import::history::{Entry, Presence};
+use crate::s3::import::importer::{ImportError, Importer};
+use crate::s3::import::listing::merged_page;
+use crate::s3::import::scan::history_of;
+use crate::s3::import::source::{SourceAttributes, SourceError, SourceVersion};
+use crate::s3::request::call::{Call, OpenBucket};
+use crate::s3::security::guard;
+
+/// Number of attempts for an object that keeps changing.
+const ATTEMPTS_MAX: usize = 4;
+/// Time for which a read waits for the source before it uses an existing copy.
+const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The data of an object version.
+pub(in crate::s3) type ObjectData = BoxStream<'static, Result<Bytes, RequestError>>;
+
+/// The access of one request to the source of a bucket. Futures are boxed, so that they do not
+/// enlarge the futures of requests for other buckets.
+pub(in crate::s3) struct ReadThrough {
+    importer: Box<Importer>,
+    /// Whether the response depends on part sizes, which cost one request each.
+    needs_parts: bool,
+}
+
+impl ReadThrough {
+    /// Returns `None` unless some objects of the bucket may exist only in its source.
+    pub(in crate::s3) fn open(call: &Call, bucket: &OpenBucket) -> Result<Option<Self>, RequestError> {
+        let level = bucket
+            .at_home
+            .then_some(Consistency::Strong)
+            .or_else(|| call.level());
+        Self::at_level(call, &bucket.name, &bucket.settings, level)
+    }
+
+    pub(in crate::s3) fn at_level(
+        call: &Call,
+        bucket: &Namespace,
+        settings: &Bucket,
+        level: Option<Consistency>,
+    ) -> Result<Option<Self>, RequestError> {
+        let Some(import) = settings.incomplete_import() else {
+            return Ok(None);
+        };
+        let has_parameter = |name| guard::parameter(&call.head, name).is_some();
+        let needs_parts = if call.head.method.is_safe() {
+            has_parameter("partNumber") || has_parameter("attributes")
+        } else {
+            call.head.headers.contains_key("x-amz-copy-source") && !has_parameter("uploadId")
+        };
+        let importer = Box::new(Importer::open(&call.api, bucket, import, level)?);
+        Ok(Some(Self {
+            importer,
+            needs_parts,
+        }))
+    }
+
+    pub(in crate::s3) fn list<'a>(
+        &'a self,
+        listing: &'a ObjectListing,
+    ) -> BoxFuture<'a, Result<ObjectPage, RequestError>> {
+        debug_assert_ne!(listing.kind, ObjectListingKind::Uploads);
+        Box::pin(async move { Ok(merged_page(&self.importer, listing).await?) })
+    }
+
+    /// Returns version `id` or the current version, given the result of the same read in Atoll.
+    pub(in crate::s3) fn version<'a>(
+        &'a self,
+        key: &'a Key,
+        id: Option<&'a SubKey>,
+        local: Option<ObjectView>,
+    ) -> BoxFuture<'a, Result<Option<ObjectView>, RequestError>> {
+        Box::pin(async move {
+            let Some(local) = local else {
+                return Ok(self.merged_version(key, id).await?);
+            };
+            if is_final(&local, id) {
+                return Ok(Some(local));
+            }
+            // A repeat exists because the source has changed, so an earlier copy may be outdated.
+            if self.importer.import.run > 1 || !local.version.has_import_flag(ImportFlag::WasCurrent) {
+                return Ok(self.merged_version(key, id).await?);
+            }
+            match timeout(REVALIDATION_TIMEOUT, history_of(&self.importer, key.as_str())).await {
+                Ok(Ok(history))
+                    if history.find(None).is_none_or(|current| {
+                        current.summary.version != local.written || current.summary.id != local.id
+                    }) =>
+                {
+                    Ok(self.merged_version(key, id).await?)
+                }
+                _ => Ok(Some(local)),
+            }
+        })
+    }
+
+    async fn merged_version(
+        &self,
+        key: &Key,
+        id: Option<&SubKey>,
+    ) -> Result<Option<ObjectView>, ImportError> {
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(entry) = self.entry(key, id).await? else {
+                return Ok(None);
+            };
+            match self.view(key, entry).await {
+                Err(ImportError::Outdated | ImportError::Source(SourceError::Changed)) => {}
+                result => return result.map(Some),
+            }
+        }
+        Err(ImportError::Outdated)
+    }
+
+    async fn entry(&self, key: &Key, id: Option<&SubKey>) -> Result<Option<Entry>, ImportError> {
+        let history = history_of(&self.importer, key.as_str()).await?;
+        Ok(history.find(id.map(client_version_id).as_deref()).cloned())
+    }
+
+    async fn view(&self, key: &Key, entry: Entry) -> Result<ObjectView, ImportError> {
+        let Presence::Pending(pending) = &entry.presence else {
+            return self.importer.stored_version(key, &entry.summary.id).await;
+        };
+        let source = self.importer.source.as_ref();
+        let attributes = if pending.version.is_delete_marker {
+            SourceAttributes::default()
+        } else {
+            source.head(&pending.version).await?
+        };
+        let mut version = describe(&pending.version, &attributes);
+        version.set_import_flag(ImportFlag::AtSource);
+        if self.needs_parts {
+            version.part_sizes = part_sizes(source, &pending.version).await?;
+        }
+        Ok(ObjectView {
+            id: entry.summary.id,
+            written: entry.summary.version,
+            version: Arc::new(version),
+            tags: attributes.tags,
+            acl: None,
+        })
+    }
+
+    /// Opens a range of a version that is in the source. A read of the whole version is verified, and
+    /// fails before its last bytes if the data is corrupt.
+    pub(in crate::s3) fn data<'a>(
+        &'a self,
+        key: &'a Key,
+        view: &'a ObjectView,
+        range: Range<u64>,
+    ) -> BoxFuture<'a, Result<ObjectData, RequestError>> {
+        Box::pin(async move {
+            self.importer.api.imports.counters.import_source_reads.increment();
+            let download = self.download(key, view, range).await.map_err(ImportError::from)?;
+            let mut pieces = download.into_stream();
+            // An error in the first piece can still be reported with a status code.
+            let first = pieces.try_next().await?;
+            let data: ObjectData = Box::pin(
+                stream::iter(first.map(Ok))
+                    .chain(pieces.fuse())
+                    .map_err(RequestError::from),
+            );
+            Ok(data)
+        })
+    }
+
+    async fn download(
+        &self,
+        key: &Key,
+        view: &ObjectView,
+        range: Range<u64>,
+    ) -> Result<Download, SourceError> {
+        let source = &self.importer.source;
+        let version = SourceVersion {
+            key: key.to_string(),
+            id: client_version_id(&view.id),
+            modified: view.written.hlc.wall(),
+            is_delete_marker: false,
+            size: view.version.size,
+            etag: view.version.etag.clone(),
+        };
+        if range != (0..version.size) {
+            let body = source.get_range(&version, range.clone()).await?;
+            return Ok(Download::new(source, version, body, range));
+        }
+        let mut expected = (*view.version).clone();
+        if !self.needs_parts {
+            expected.part_sizes = part_sizes(source.as_ref(), &version).await?;
+        }
+        let (attributes, body) = source.get(&version).await?;
+        let mut download = Download::new(source, version, body, range);
+        download.verifier = Some(Box::new(Verifier::new(expected, &attributes.headers)));
+        Ok(download)
+    }
+
+    /// Copies the versions that `writes` compare or update.
+    pub(in crate::s3) fn prepare<'a>(
+        &'a self,
+        key: &'a Key,
+        writes: &'a [(Precondition, Operation)],
+        admission: &'a Admission,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let has_locks = self.importer.settings()?.has_object_lock();
+            for (condition, operation) in writes {
+                let is_conditional = *condition != Precondition::None;
+                let id = match operation {
+                    Operation::PutObject { .. } if is_conditional => None,
+                    Operation::RemoveObjectVersion { id } if is_conditional || has_locks => Some(id),
+                    Operation::TagObject { id, .. }
+                    | Operation::SetObjectAcl { id, .. }
+                    | Operation::SetObjectStorage { id, .. }
+                    | Operation::LockObject { id, .. } => Some(id),
+                    _ => continue,
+                };
+                if id.is_none_or(is_importable) {
+                    self.fetch(key, id, admission).await?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    async fn fetch(&self, key: &Key, id: Option<&SubKey>, admission: &Admission) -> Result<(), ImportError> {
+        let local = self.importer.local_version(key, id).await?;
+        if local.is_some_and(|local| !local.written.is_imported()) {
+            return Ok(());
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(entry) = self.entry(key, id).await? else {
+                return Ok(());
+            };
+            let mut counts = ImportCounts::default();
+            let copy = VersionCopy {
+                importer: &self.importer,
+                key,
+                summary: &entry.summary,
+                counts: &mut counts,
+            };
+            let result = match &entry.presence {
+                Presence::Pending(pending) => copy.copy(pending, admission).await,
+                // The source may have locked the version since it was copied.
+                Presence::Copied(version) if id.is_some() && !version.is_delete_marker => {
+                    copy.refresh(version).await
+                }
+                _ => Ok(()),
+            };
+            match result {
+                Err(
+                    ImportError::Outdated
+                    | ImportError::Source(SourceError::Changed)
+                    | ImportError::Cluster(RequestError::BucketChanged),
+                ) => {}
+                result => return result,
+            }
+        }
+        Err(ImportError::Outdated)
+    }
+
+    /// Returns the sub-key of a version that has not been copied, and whether it is a delete marker.
+    pub(in crate::s3) fn locate<'a>(
+        &'a self,
+        key: &'a Key,
+        id: &'a SubKey,
+    ) -> BoxFuture<'a, Result<Option<(SubKey, bool)>, RequestError>> {
+        Box::pin(async move {
+            let entry = self.entry(key, Some(id)).await?;
+            Ok(entry.map(|entry| (entry.summary.id, entry.summary.is_delete_marker)))
+        })
+    }
+}
+
+/// Returns whether the source cannot have a better result for a read of version `id`.
+fn is_final(local: &ObjectView, id: Option<&SubKey>) -> bool {
+    !local.written.is_imported() || id.is_some_and(|id| id.as_str() != NULL_VERSION)
+}
+
+/// Returns the operation that must precede `operation`, so that an import cannot undo it.
+pub(in crate::s3) fn exclusion(settings: &Bucket, operation: &Operation) -> Option<Operation> {
+    match operation {
+        Operation::RemoveObjectVersion { id } if is_importable(id) => Some(Operation::Import {
+            import: settings.import()?.id,
+            id: id.clone(),
+            change: Box::new(ImportChange::Exclude),
+        }),
+        _ => None,
+    }
+}

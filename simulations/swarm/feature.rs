@@ -100,6 +100,7 @@ features! {
     Ttls => workloads::deletion::expiration::TTLS,
     Multipart => workloads::deletion::multipart::MULTIPART,
     Versions => workloads::deletion::versions::VERSIONS,
+    Imports => workloads::deletion::imports::IMPORTS,
 
     // Sinks, encryption and authentication.
     Sinks => workloads::sinks::SINKS,

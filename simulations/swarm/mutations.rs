@@ -126,6 +126,8 @@ fn deletion_and_security(bug: Mutation) -> Option<Selection> {
         Mutation::TrustDelayedHeartbeat => only(3, 1, &[Feature::TimeSkips]),
         Mutation::FinishUploadTwice | Mutation::ForgetCompletion => only(2, 1, &[Feature::Multipart]),
         Mutation::ForgetOlderVersions | Mutation::LastVersionIsCurrent => only(2, 1, &[Feature::Versions]),
+        Mutation::ImportForgetsDeletes => only(1, 1, &[Feature::Imports]),
+        Mutation::ImportWinsByTimestamp => only(3, 1, &[Feature::Imports, Feature::SlowLinks]),
 
         // Sinks, encryption and authentication.
         Mutation::SinkSkipsUndelivered => only(1, 1, &[Feature::Sinks, Feature::Crashes]),

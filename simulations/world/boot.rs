@@ -318,7 +318,7 @@ impl Boot {
             cold: self.machine.cold.clone().map(|store| ColdTier::new(store)),
             network: Arc::new(self.machine.fabric.open(self.machine.site)),
             sinks: self.machine.receiver.connector(self.machine.name.clone()),
-            import_sources: Arc::new(atoll_api::s3::import::connect),
+            import_sources: super::import_source::connector(self.machine.name.clone()),
             blocking: BlockingWork::Inline,
             raft_entries_kept: self.machine.raft_entries_retained,
             supported_level: self.machine.supported_level,

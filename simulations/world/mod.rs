@@ -15,6 +15,7 @@ pub mod disk;
 pub mod external;
 mod external_client;
 mod gateway;
+pub mod import_source;
 pub mod keys;
 mod log_versions;
 mod membership;

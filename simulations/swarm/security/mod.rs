@@ -14,12 +14,12 @@ use crate::world::World;
 use crate::world::site::Site;
 
 /// Returns a line of `auth.key` with a new secret.
-fn auth_key_line(version: u32) -> String {
+pub(super) fn auth_key_line(version: u32) -> String {
     format!("{version} {}\n", atoll_auth::new_secret())
 }
 
 /// Copies a key file to every machine, including the spare machines.
-fn install_everywhere(context: &Context, world: &World, name: &str, text: &str) {
+pub(super) fn install_everywhere(context: &Context, world: &World, name: &str, text: &str) {
     for site in crate::world::site::sites_of(&context.params().machines()) {
         world.machine(site).keys.install(name, text);
     }

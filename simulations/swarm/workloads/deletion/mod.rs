@@ -4,6 +4,7 @@ pub mod drops;
 pub mod erasures;
 pub mod expiration;
 mod former_members;
+pub mod imports;
 pub mod multipart;
 pub mod versions;
 

@@ -6,6 +6,7 @@ import tempfile
 
 from cases import applications
 from cases import backups
+from cases import certificates
 from cases import console
 from cases import encryption
 from cases import migration
@@ -36,6 +37,9 @@ from runner import run_all
 
 CASES = {
     "first-start": first_start,
+    "certificate-renewal": certificates.renewal,
+    "certificate-rotation": certificates.rotation,
+    "certificate-faults": certificates.faults,
     "point-in-time": backups.point_in_time,
     "recovery": recovery,
     "live-restore": backups.live_restore,

@@ -11,6 +11,7 @@ from cases import console
 from cases import encryption
 from cases import migration
 from cases import placement
+from cases import proxies
 from cases import storage
 from cases.access_logs import access_logs
 from cases.clients import clients
@@ -33,6 +34,7 @@ from cases.sse import sse
 from cases.sso import sso
 from cases.tickets import tickets
 from cases.upgrade import upgrade
+from cases.websites import websites
 from runner import run_all
 
 CASES = {
@@ -57,6 +59,9 @@ CASES = {
     "console-nodes": console.nodes,
     "console-routing": console.routing,
     "console-placements": console.placements,
+    "websites": websites,
+    "nginx": proxies.nginx,
+    "caddy": proxies.caddy,
     "sso": sso,
     "sse": sse,
     "clients": clients,

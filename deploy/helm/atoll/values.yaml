@@ -64,7 +64,7 @@ https:
 trustedProxies: []
 
 # Additional TOML to append to regions.toml: [replication], [clock], [storage], [http], [health],
-# [auth], [audit], [objects], [dns], [[backup]] or [[sink]].
+# [auth], [audit], [objects], [public_url], [website_domains], [dns], [[backup]] or [[sink]].
 options: ""
 # Accepts a [[backup]] without `key_file` in `options`.
 allowUnencryptedBackups: false

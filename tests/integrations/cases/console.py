@@ -26,12 +26,12 @@ EXPECTED_LOG = re.compile(r"Failed to load resource: .* status of (401|404|503|5
 class Console:
     """A browser tab that records script errors, CSP violations and alerts."""
 
-    def __init__(self, sandbox, url):
+    def __init__(self, sandbox, url, **options):
         if not shutil.which("chromium"):
             raise Skipped("chromium is not installed")
         browser = sandbox.enter_context(sync_playwright()).chromium.launch(executable_path=shutil.which("chromium"))
         self.url, self.errors = url, []
-        self.page = page = browser.new_page(viewport={"width": 1360, "height": 860})
+        self.page = page = browser.new_page(viewport={"width": 1360, "height": 860}, **options)
         sandbox.callback(lambda: page.screenshot(path=sandbox.directory / "last.png"))
         expect.set_options(timeout=30_000)
         page.on("pageerror", lambda error: self.errors.append(error.stack))

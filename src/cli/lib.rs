@@ -173,7 +173,7 @@ pub(crate) enum ClientCommand {
     Kms(kms::KmsArgs),
     /// Upload, download, list, copy and delete objects or whole directories
     Object(object::ObjectArgs),
-    /// Create, list and delete buckets, and configure versioning
+    /// Create, list, configure and delete buckets
     Bucket(bucket::BucketArgs),
     /// Migrate buckets and users from MinIO or another S3 store
     #[command(subcommand)]

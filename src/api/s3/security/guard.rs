@@ -14,6 +14,7 @@ use crate::s3::multipart::combined;
 use crate::s3::protocol::checksums::{Algorithm, HASH_HEADER};
 use crate::s3::protocol::errors::{S3Error, error, invalid_argument, invalid_request, not_implemented};
 use crate::s3::protocol::headers::{format_time, header_text, pad_day};
+use crate::s3::request::gateway::Gateway;
 use crate::s3::security::signature::SignatureKind;
 
 const DATE_WITHOUT_ZONE_BYTES: usize = "Tue, 22 Dec 2026 07:45:00".len();
@@ -235,6 +236,10 @@ pub(in crate::s3) fn check_subresource(operation: &str, parts: &Parts) -> Result
 /// it to serve an untrusted upload as a web page.
 fn check_unsigned(parts: &Parts) -> Result<(), S3Error> {
     let query = parts.uri.query().unwrap_or_default();
+    // The console needs the stored bytes of compressed objects. Gateway responses are never rendered.
+    if query == "response-content-encoding=identity" && parts.extensions.get::<Gateway>().is_some() {
+        return Ok(());
+    }
     let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
     if names.any(|name| form_decode(name).starts_with("response-")) {
         let detail = "response headers cannot be overridden without a signature: sign the request, or \

@@ -16,6 +16,7 @@ use serde_json::value::RawValue;
 use crate::client::{Client, ClientError};
 use crate::client_command::Context;
 use crate::commands::data::load::line::{LineType, RecordLine};
+use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::pages::Paginator;
 use crate::retry::RequestRetries;
@@ -116,6 +117,7 @@ pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<Comma
             "error: found no records to export in {}: check the namespace, --prefix and --type",
             args.namespace
         ));
+        missing::explain_container(&client, args.namespace.as_str()).await;
         return Ok(CommandOutcome::Negative);
     }
     note(&format!(

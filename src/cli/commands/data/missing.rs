@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use atoll_client::admin::namespaces::NamespaceNames;
 use atoll_client::node::types::{PageQuery, RecordKind, RecordName};
 use clap::ValueEnum as _;
 use futures_util::future::join_all;
@@ -29,7 +30,7 @@ pub(crate) async fn explain_record(client: &Client, record: RecordName<'_>, kind
         return;
     }
     let Some((other, _)) = found.first() else {
-        return explain_namespace(client, record.namespace).await;
+        return explain_container(client, record.namespace).await;
     };
     let command = match other {
         RecordKind::Registers => "get",
@@ -50,7 +51,7 @@ pub(crate) async fn explain_record(client: &Client, record: RecordName<'_>, kind
 pub(crate) async fn explain_listing(client: &Client, namespace: &str, prefix: Option<&str>) {
     let found = first_keys(client, namespace, prefix).await;
     if found.is_empty() {
-        return explain_namespace(client, namespace).await;
+        return explain_container(client, namespace).await;
     }
     let flags = found
         .iter()
@@ -63,9 +64,36 @@ pub(crate) async fn explain_listing(client: &Client, namespace: &str, prefix: Op
 
 /// Prints a hint if the namespace is unused, with the most similar name that is in use.
 pub(crate) async fn explain_namespace(client: &Client, namespace: &str) {
-    let Ok(Ok(list)) = timeout(LOOKUP_TIMEOUT, Box::pin(client.namespaces())).await else {
+    if let Some(list) = namespaces(client).await {
+        suggest_namespace(&list, namespace);
+    }
+}
+
+/// Like [`explain_namespace`], but also prints a hint if records were expected in a bucket.
+pub(crate) async fn explain_container(client: &Client, namespace: &str) {
+    let Some(list) = namespaces(client).await else {
         return;
     };
+    if list
+        .usage
+        .iter()
+        .any(|row| row.is_bucket && row.namespace == namespace)
+    {
+        note(&format!(
+            "hint: {namespace} is a bucket; use `atoll object list` and `atoll object get`"
+        ));
+    }
+    suggest_namespace(&list, namespace);
+}
+
+async fn namespaces(client: &Client) -> Option<NamespaceNames> {
+    timeout(LOOKUP_TIMEOUT, Box::pin(client.namespaces()))
+        .await
+        .ok()?
+        .ok()
+}
+
+fn suggest_namespace(list: &NamespaceNames, namespace: &str) {
     if namespace.ends_with('/') || list.namespaces.iter().any(|name| name == namespace) {
         return;
     }
@@ -74,6 +102,8 @@ pub(crate) async fn explain_namespace(client: &Client, namespace: &str) {
         .iter()
         .map(|name| (strsim::osa_distance(name, namespace), name));
     let advice = match distances.min() {
+        // The alias `keys` makes `atoll keys list` a listing of the namespace `list`.
+        _ if namespace == "list" => "to list access keys, use `atoll key list`".to_owned(),
         Some((edits, name)) if edits <= EDITS_MAX => format!("did you mean {}?", text::escape(name)),
         _ => "see `atoll namespace list`".to_owned(),
     };

@@ -280,6 +280,7 @@ async fn delete_namespace(args: NamespaceDeleteArgs, context: &mut Context) -> R
     } else {
         ("namespace", "records, objects and settings")
     };
+    missing::explain_namespace(&client, name).await;
     if !args.yes {
         return Err(CliError::Usage(format!(
             "deleting {kind} {name} removes all its {contents} in every region and cannot be undone: \

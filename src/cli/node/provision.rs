@@ -70,8 +70,6 @@ pub(super) struct AdminKey {
 pub(super) struct Provisioning {
     pub(super) key: Option<AdminKey>,
     buckets: Vec<InitialBucket>,
-    /// Whether the cluster may still have to be restored from a backup.
-    pub(super) awaits_restore: bool,
 }
 
 #[derive(Clone)]
@@ -117,11 +115,7 @@ impl ProvisionArgs {
             names.filter(|name| !name.is_empty()).map(parse_bucket).collect();
         let buckets =
             buckets.map_err(|error| CliError::Usage(format!("--buckets or ATOLL_BUCKETS: {error}")))?;
-        Ok(Provisioning {
-            key,
-            buckets,
-            awaits_restore: false,
-        })
+        Ok(Provisioning { key, buckets })
     }
 }
 
@@ -168,12 +162,17 @@ impl Provisioning {
 
     /// Creates the resources. Retries for as long as the node is unavailable.
     pub(super) async fn apply(self, api: LocalApi, dir: Option<NodeDirectory>) -> Result<(), CliError> {
-        if self.awaits_restore && (self.key.is_some() || !self.buckets.is_empty()) {
-            // Reads fail until the restore has finished. New resources would conflict with restored ones.
-            api.send(Method::GET, "/v1/data/default/registers/restored", "")
-                .await?;
+        if self.key.is_none() && self.buckets.is_empty() {
+            return Ok(());
         }
+        // A read succeeds only once the node has its feature level, and has been resynced or restored.
+        api.send(Method::GET, "/v1/data/default/registers/ready", "")
+            .await?;
         let state = dir.as_ref().map(NodeDirectory::state).transpose()?.flatten();
+        if state.as_ref().is_some_and(|state| state.needs_first_key) {
+            // A crash during the first start can leave a new cluster at the oldest feature level.
+            api.send(Method::POST, "/v1/cluster/upgrade/finalize", "").await?;
+        }
         if let Some(key) = &self.key {
             api.replace_key(key, state.and_then(|state| state.access_key))
                 .await?;

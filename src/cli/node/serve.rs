@@ -295,26 +295,35 @@ async fn start(
     config: &ClusterConfig,
     options: NodeOptions,
     file: &Arc<ConfigFile>,
-    mut provisioning: Provisioning,
+    provisioning: Provisioning,
     dir: Option<NodeDirectory>,
 ) -> Result<Node, Box<dyn Error>> {
     let auth_key = options.certificates.join(atoll_auth::FILE_NAME);
-    provisioning.awaits_restore = config.backups.iter().any(|backup| backup.restore_required);
-    let limit = if provisioning.awaits_restore {
+    let awaits_restore = config.backups.iter().any(|backup| backup.restore_required);
+    let limit = if awaits_restore {
         PROVISION_TIMEOUT_BEFORE_RESTORE
     } else {
         PROVISION_TIMEOUT
     };
     let (sender, mut outcome) = tokio::sync::oneshot::channel::<Result<(), CliError>>();
     let hook: BeforeServing = Box::new(move |server| {
+        let api = LocalApi {
+            server: Arc::clone(&server),
+            auth_key,
+        };
         let task = tokio::spawn(async move {
-            let result = provisioning.apply(LocalApi { server, auth_key }, dir).await;
+            let result = provisioning.apply(api, dir).await;
+            let has_failed = result.is_err();
             if let Err(Err(error)) = sender.send(result) {
                 tracing::error!(error = %error_chain(&error), "the initial access key or buckets were not created");
             }
+            has_failed
         });
         Box::pin(async move {
-            let _ = tokio::time::timeout(limit, task).await;
+            if matches!(tokio::time::timeout(limit, task).await, Ok(Ok(true))) {
+                // The node is about to exit, so it must not pass a health check.
+                server.close(tokio::time::Instant::now()).await;
+            }
         })
     });
     let node = Node::start_with(config, options, Arc::<ConfigFile>::clone(file), Some(hook)).await?;

@@ -51,6 +51,11 @@ impl AccessKeyAdmin {
         let auth_key = self.auth_key()?;
         let id = imported.id.canonical();
         let conflict = |detail: &str| RequestError::Conflict(format!("access key {} {detail}", imported.id));
+        if self.peers.levels.expects_activation() {
+            return Err(RequestError::unavailable(
+                "this node is still starting: try again in a second",
+            ));
+        }
         if self.peers.levels.active() < FeatureLevel::V3 {
             return Err(conflict("requires feature level 3: run `atoll upgrade finalize`"));
         }

@@ -12,6 +12,7 @@ from cases import encryption
 from cases import migration
 from cases import placement
 from cases import proxies
+from cases import s3_suites
 from cases import storage
 from cases.access_logs import access_logs
 from cases.clients import clients
@@ -25,6 +26,8 @@ from cases.migration_iam import migration_iam
 from cases.notifications import notifications
 from cases.object_lock import locked_backups, object_lock
 from cases.recovery import recovery
+from cases.s3_defaults import s3_defaults
+from cases.s3_events import s3_events
 from cases.search import search
 from cases.placement_operations import placement_operations
 from cases.secondaries import secondaries
@@ -65,6 +68,11 @@ CASES = {
     "sso": sso,
     "sse": sse,
     "clients": clients,
+    "s3-defaults": s3_defaults,
+    "s3-events": s3_events,
+    "s3fs-suite": s3_suites.s3fs_suite,
+    "s3cmd-suite": s3_suites.s3cmd_suite,
+    "s3transfer-suite": s3_suites.s3transfer_suite,
     "search": search,
     "dns": dns,
     "hubs": hubs,

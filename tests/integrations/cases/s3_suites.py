@@ -1,0 +1,106 @@
+"""Runs the unmodified test suites of s3fs, s3cmd and s3transfer, the transfer library of boto3."""
+
+import importlib.metadata
+import os
+import re
+import secrets
+import subprocess
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+from cases.s3_defaults import Account, create_key, require_keys
+from cluster import Failed, Skipped, command
+from harness import case, check
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "atoll"
+
+# Tests that must fail, with the reason.
+S3FS_EXCEPTIONS = {}
+S3TRANSFER_EXCEPTIONS = {}
+# Tests that are excluded by number, because the suite stops at its first failure.
+S3CMD_EXCEPTIONS = {}
+
+
+def start(sandbox):
+    """Starts a node with ACLs and encryption, which the suites use. Returns an admin account."""
+
+    def prepare(cluster):
+        require_keys(cluster)
+        cluster.objects += ", acls = true"
+        (cluster.certificates / "root.key").write_text(secrets.token_hex(32))
+
+    cluster = sandbox.cluster("suite", '\n[encryption]\nkey_file = "root.key"\n', partitions=2, prepare=prepare)
+    return Account(cluster.nodes[0], create_key(cluster, "admin"))
+
+
+def run(sandbox, account, source, *arguments):
+    """Runs Python in the directory `source`. Returns the exit status and the output."""
+    environment = os.environ | {
+        "AWS_ENDPOINT_URL": account.url,
+        "AWS_ACCESS_KEY_ID": account.id,
+        "AWS_SECRET_ACCESS_KEY": account.secret,
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "HOME": str(sandbox.directory),
+        "LC_ALL": "C.UTF-8",
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": str(Path(__file__).resolve().parents[1] / "support"),
+    }
+    log = sandbox.directory / "suite.log"
+    with open(log, "w") as output:
+        options = {"cwd": source, "env": environment, "stdout": output, "stderr": subprocess.STDOUT}
+        status = sandbox.spawn(sys.executable, *arguments, **options).wait()
+    return status, log.read_text(errors="replace")
+
+
+def run_pytest(sandbox, package, exceptions, *arguments):
+    """Runs tests from the source distribution of an installed package."""
+    version = importlib.metadata.version(package)
+    archive = CACHE / f"{package}-{version}.tar.gz"
+    if not archive.exists():
+        download = ("download", "--no-deps", "--no-binary", package, "--dest", CACHE)
+        command(sys.executable, "-m", "pip", *download, f"{package}=={version}")
+    command("tar", "--extract", "--file", archive, "--directory", sandbox.directory)
+    report = sandbox.directory / "report.xml"
+    pytest = ("-m", "pytest", "--timeout=600", "--tb=short", "-rs", f"--junitxml={report}", *arguments)
+    status, output = run(sandbox, start(sandbox), sandbox.directory / f"{package}-{version}", *pytest)
+    check(status in (0, 1), f"pytest did not finish:\n{output[-2000:]}")
+    tests = list(ElementTree.parse(report).iter("testcase"))
+    failed = [test.get("name") for test in tests if test.findall("failure") or test.findall("error")]
+    skipped = sum(bool(test.findall("skipped")) for test in tests)
+    check(not (names := set(failed) - set(exceptions)), f"unexpected failures: {sorted(names)}")
+    check(not (names := set(exceptions) - set(failed)), f"obsolete exceptions: {sorted(names)}")
+    passed = len(tests) - len(failed) - skipped
+    return f"{passed} passed, {len(failed)} listed exceptions, {skipped} skipped by the suite"
+
+
+@case
+def s3fs_suite(sandbox):
+    return run_pytest(sandbox, "s3fs", S3FS_EXCEPTIONS, "-p", "moto_replacement", "s3fs/tests")
+
+
+@case
+def s3transfer_suite(sandbox):
+    return run_pytest(sandbox, "s3transfer", S3TRANSFER_EXCEPTIONS, "tests/integration")
+
+
+@case
+def s3cmd_suite(sandbox):
+    tag = f"v{importlib.metadata.version('s3cmd')}"
+    repository, source = CACHE / f"s3cmd-{tag}", sandbox.directory / "s3cmd"
+    if not repository.exists():
+        try:
+            command("git", "clone", "--depth=1", f"--branch={tag}", "https://github.com/s3tools/s3cmd", repository)
+        except Failed:
+            raise Skipped(f"cannot clone s3cmd: put a checkout of {tag} in {repository}") from None
+    command("git", "clone", f"--branch={tag}", repository, source)
+    account = start(sandbox)
+    host = account.url.removeprefix("http://")
+    endpoint = f"host_base = {host}\nhost_bucket = {host}\nuse_https = False\n"
+    sandbox.file(".s3cfg", f"[default]\n{endpoint}access_key = {account.id}\nsecret_key = {account.secret}\n")
+    excluded = [f"-{number}" for number in S3CMD_EXCEPTIONS]
+    status, output = run(sandbox, account, source, "run-tests.py", "--server-profile", "aws", *excluded)
+    check(status == 0, f"a test failed:\n{output[-2000:]}")
+    outcomes = re.findall(r"1m(OK|SKIP)", output)
+    skipped = outcomes.count("SKIP") - len(excluded)
+    return f"{outcomes.count('OK')} passed, {len(excluded)} listed exceptions, {skipped} skipped by the suite"

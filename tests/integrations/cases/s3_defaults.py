@@ -120,7 +120,7 @@ def signature_v2(account, bucket):
     presigned_urls(account.s3, bucket)
     statement = {"Effect": "Allow", "Action": "s3:*", "Resource": f"arn:aws:s3:::{bucket}/dir/*"}
     role = {"RoleArn": "arn:aws:iam:::role/any", "RoleSessionName": "test"}
-    issued = account.client("sts").assume_role(Policy=json.dumps({"Statement": statement}), **role)
+    issued = account.client("sts", region_name="us-east-1").assume_role(Policy=json.dumps({"Statement": statement}), **role)
     version_2 = Config(signature_version="s3")
     temporary = account.client(
         aws_access_key_id=issued["Credentials"]["AccessKeyId"],
@@ -130,7 +130,7 @@ def signature_v2(account, bucket):
     )
     presigned_urls(temporary, bucket)
     fetch(403, presign(temporary, "put_object", bucket, Key="outside"), "PUT")
-    rejected("Version 4", account.client("sts", config=version_2).assume_role, **role)
+    rejected("Version 4", account.client("sts", region_name="us-east-1", config=version_2).assume_role, **role)
     rejected("BadDigest", temporary.put_object, Bucket=bucket, Key=KEY, Body=b"a", ChecksumCRC32="AAAAAA==")
     for config in (None, version_2):
         wrong = account.client(aws_secret_access_key="wrong", config=config)

@@ -39,7 +39,7 @@ pub(crate) fn intercept(
     {
         // In MinIO, success means that the node can be stopped safely, which no probe determines.
         if guard::parameter(&head, "maintenance").is_some_and(|value| value == "true") {
-            let detail = "maintenance=true is not supported: check the failure tolerance with `atoll status` \
+            let detail = "maintenance=true is not supported: run `atoll node check` \
                  before you stop a node";
             let response = Problem::new(Code::PreconditionFailed, detail).into_response();
             return Box::pin(std::future::ready(Ok(response)));

@@ -121,7 +121,7 @@ def signature_v2(account, bucket):
     statement = {"Effect": "Allow", "Action": "s3:*", "Resource": f"arn:aws:s3:::{bucket}/dir/*"}
     role = {"RoleArn": "arn:aws:iam:::role/any", "RoleSessionName": "test"}
     issued = account.client("sts", region_name="us-east-1").assume_role(Policy=json.dumps({"Statement": statement}), **role)
-    version_2 = Config(signature_version="s3")
+    version_2 = Config(signature_version="s3", retries={"total_max_attempts": 1})
     temporary = account.client(
         aws_access_key_id=issued["Credentials"]["AccessKeyId"],
         aws_secret_access_key=issued["Credentials"]["SecretAccessKey"],
@@ -197,8 +197,10 @@ def use_boto3(_admin, writer, source):
     writer.s3.copy({"Bucket": "app", "Key": "large"}, "app", "copy")
     writer.s3.download_fileobj("app", "copy", copy := io.BytesIO())
     check(copy.getvalue() == (source / "large").read_bytes(), "boto3 downloaded different data")
+    # By default, boto3 retries BadDigest for several seconds.
+    once = writer.client(config=Config(retries={"total_max_attempts": 1}))
     for name in CHECKSUMS:
-        checksums(writer.s3, name)
+        checksums(once, name)
 
 
 def use_django(_admin, writer, _source):
@@ -238,6 +240,7 @@ def use_s3cmd(admin, _writer, source):
     keys = (f"--access_key={admin.id}", f"--secret_key={admin.secret}")
     for options in ((), ("--signature-v2",)):
         s3cmd = partial(command, Path(sys.executable).with_name("s3cmd"), *endpoint, *keys, *options)
+        s3cmd("ls")
         s3cmd("mb", "s3://s3cmd")
         s3cmd("sync", f"{source}/", "s3://s3cmd/")
         s3cmd("sync", "s3://s3cmd/", f"{source}-copy/")

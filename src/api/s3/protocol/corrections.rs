@@ -8,6 +8,7 @@ use bytes::Bytes;
 use percent_encoding::utf8_percent_encode;
 use quick_xml::escape::escape;
 
+use crate::s3::buckets::locations::LOCATION_DEFAULT;
 use crate::s3::protocol::headers::{NAME_ENCODE_SET, add_header, header_text};
 use crate::s3::protocol::tagged_checksums;
 use crate::s3::protocol::xml::XmlBody;
@@ -104,6 +105,11 @@ fn explain_authentication(call: &Call, document: String) -> String {
              including its port, and the path unchanged</Message></Error>"
         );
         document.replace("</Error>", &end)
+    } else if document.contains("<Code>InvalidRequest</Code><Message>invalid credential region") {
+        // s3cmd signs for the region `US` by default, and retries with the region in this response.
+        let end = format!("; use the region {LOCATION_DEFAULT}</Message><Region>{LOCATION_DEFAULT}</Region>");
+        let document = document.replacen("InvalidRequest", "AuthorizationHeaderMalformed", 1);
+        document.replace("</Message>", &end)
     } else if document.contains("<Code>RequestTimeTooSkewed</Code>") {
         let now = format_wall_time(call.now());
         let end = format!(": the server's time is {now}; synchronize both clocks</Message>");

@@ -22,3 +22,4 @@ mod signatures;
 mod storage_class;
 mod sts;
 mod versions;
+mod websites;

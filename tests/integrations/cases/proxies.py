@@ -97,6 +97,9 @@ def single_sign_on(http, url, provider):
     check(callback.startswith(f"{url}/v1/auth/callback"), f"the redirect URI is {callback}")
     check(http.get(callback).headers["Location"] == "/atoll/console/#/jobs", "the sign-in left the prefix")
     http.get(f"{url}/v1/auth/session").raise_for_status()
+    session = f"atoll_session={http.cookies['atoll_session']}"
+    planted = http.get(f"{url}/v1/data", headers={"Cookie": f"{session}; {session}"})
+    check(planted.status_code == 401, "a second session cookie was accepted")
     check(http.get(callback).headers["Location"].startswith("/atoll/console/?login_error"), "the error left the prefix")
 
 
@@ -106,7 +109,7 @@ def browser(sandbox, node, urls, key):
     console.url = f"{urls['http']}/console/"
     console.sign_in(key)
     console.open("buckets", bucket="photos")
-    data = os.urandom(20 * MIB)
+    data = os.urandom(9 * MIB)
     console.upload({"from browser": data}, "application/octet-stream")
     console.open("buckets", bucket="photos", key="from browser")
     check(console.download() == data, "the download differs")

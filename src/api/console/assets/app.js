@@ -146,7 +146,7 @@ function showSignIn({ providers, access_keys }) {
   document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
   document.title = "Sign in · Atoll";
   const returnTo = `/console/${location.hash}`;
-  history.replaceState(null, "", returnTo);
+  history.replaceState(null, "", ROOT + returnTo);
   const provider = ({ name, display_name }) =>
     h(
       "a.button.primary",

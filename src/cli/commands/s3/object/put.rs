@@ -43,7 +43,7 @@ pub(crate) struct ObjectPutArgs {
     /// Upload all files in a directory and its subdirectories
     #[arg(long, short)]
     recursive: bool,
-    /// Content type to store with the object
+    /// Content type to store with the object [default: derived from the file name]
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
     /// STANDARD, STANDARD_IA, ONEZONE_IA, INTELLIGENT_TIERING, GLACIER_IR, GLACIER or DEEP_ARCHIVE
@@ -136,11 +136,16 @@ impl Transfer<'_> {
         let source = File::open(&file.path)
             .await
             .map_err(|source| CliError::file("open", &file.path, source))?;
-        self.put(source, Some(file.size), &file.object, options).await
+        let derived = || mime_guess::from_path(&file.path).first_raw().map(str::to_owned);
+        let options = ObjectOptions {
+            content_type: options.content_type.clone().or_else(derived),
+            ..options.clone()
+        };
+        self.put(source, Some(file.size), &file.object, &options).await
     }
 
     /// Returns whether the object already has the size and checksum of the file, and the requested
-    /// storage class.
+    /// storage class and content type.
     async fn is_uploaded(&self, file: &LocalFile, options: &ObjectOptions) -> Result<bool, CliError> {
         let head = self
             .with_retries(0, async |s3, _| s3.head(&file.object).await)
@@ -155,7 +160,14 @@ impl Transfer<'_> {
                 .as_ref()
                 .is_none_or(|wanted| wanted.as_bytes() == class)
         };
-        let remote = head.filter(|head| head.size == file.size && has_class(head));
+        let has_type = |head: &ObjectHead| {
+            let stored = head
+                .headers
+                .get("content-type")
+                .and_then(|value| value.to_str().ok());
+            options.content_type.is_none() || options.content_type.as_deref() == stored
+        };
+        let remote = head.filter(|head| head.size == file.size && has_class(head) && has_type(head));
         let Some((kind, remote)) = remote.and_then(|head| checksum::from_headers(&head.headers)) else {
             return Ok(false);
         };

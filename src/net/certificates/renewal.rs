@@ -49,7 +49,7 @@ pub struct DueCertificate {
 
 impl DueCertificate {
     /// Returns whether the file contains a certificate of an online CA.
-    pub(super) fn is_renewable(path: &Path) -> bool {
+    pub fn is_renewable(path: &Path) -> bool {
         renewable_leaf(path).is_some()
     }
 

@@ -50,6 +50,8 @@ impl ImportAdmin {
         self.catch_up_with_regions(bucket).await?;
         let settings = self.settings(bucket).await?;
         let previous = settings.import();
+        let keeps_pruning =
+            request.source.is_none() && previous.as_ref().is_some_and(|previous| previous.prunes);
         let source = match (request.source, &previous) {
             (Some(source), Some(previous)) if source.bucket != previous.source_bucket => {
                 return Err(RequestError::Conflict(format!(
@@ -79,7 +81,7 @@ impl ImportAdmin {
             }) + 1,
             run_id: api.entropy.next_u64(),
             started_at: now,
-            prunes: request.prune,
+            prunes: request.prune || keeps_pruning,
         };
         let document = serde_json::to_string(&import).expect("a struct of strings and numbers is valid JSON");
         set_documents(

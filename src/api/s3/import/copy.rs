@@ -16,8 +16,9 @@ use atoll_runtime::env::Clock as _;
 use futures_util::future::BoxFuture;
 
 use crate::s3::import::download::{Download, Verifier, describe, part_sizes};
-use crate::s3::import::history::Pending;
+use crate::s3::import::history::{History, Pending};
 use crate::s3::import::importer::{ImportError, Importer};
+use crate::s3::import::scan::history_of;
 use crate::s3::import::source::{SourceAttributes, SourceVersion};
 use crate::s3::objects::encryption::Protection;
 
@@ -95,17 +96,6 @@ impl<'a> VersionCopy<'a> {
         let hlc = self.summary.version.hlc;
         let is_updated = self.apply(ImportChange::Refresh { hlc, tags, lock }).await?;
         self.counts.updated += u64::from(is_updated);
-        Ok(())
-    }
-
-    /// Deletes the version unless it is locked.
-    pub(super) async fn prune(self) -> Result<(), ImportError> {
-        let hlc = self.summary.version.hlc;
-        if self.apply(ImportChange::Prune { hlc }).await? {
-            self.counts.pruned += 1;
-        } else {
-            self.counts.extra += 1;
-        }
         Ok(())
     }
 
@@ -209,4 +199,31 @@ impl<'a> VersionCopy<'a> {
             _data: Some(stored),
         })
     }
+}
+
+/// Deletes the obsolete versions of a key. A locked version remains, and counts as extra.
+pub(super) async fn prune(importer: &Importer, history: &History) -> Result<ImportCounts, ImportError> {
+    let mut counts = ImportCounts::default();
+    let Some(key) = Key::new(&history.name)
+        .ok()
+        .filter(|_| !history.obsolete.is_empty())
+    else {
+        return Ok(counts);
+    };
+    // A version also appears obsolete if it was written and copied just after the source was listed.
+    let mut confirmed = history_of(importer, &history.name).await?.obsolete;
+    confirmed.retain(|summary| history.obsolete.contains(summary));
+    // Oldest first, so that no older version becomes current.
+    while let Some(summary) = confirmed.pop() {
+        let hlc = summary.version.hlc;
+        if importer
+            .change(&key, &summary.id, ImportChange::Prune { hlc })
+            .await?
+        {
+            counts.pruned += 1;
+        } else {
+            counts.extra += 1;
+        }
+    }
+    Ok(counts)
 }

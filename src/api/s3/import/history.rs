@@ -59,6 +59,8 @@ pub(super) struct History {
     pub(super) name: String,
     /// The versions, newest first.
     pub(super) entries: Vec<Entry>,
+    /// The imported versions that the source no longer has, if the import prunes them.
+    pub(super) obsolete: Vec<ObjectSummary>,
     /// Number of versions in the source.
     pub(super) source_versions: u64,
     /// Number of the source's versions that were overwritten, deleted or erased in Atoll.
@@ -128,6 +130,12 @@ impl History {
             .entries
             .sort_by_cached_key(|entry| entry.summary.sort_key());
         Ok(history)
+    }
+
+    /// Hides the imported versions that the source no longer has.
+    pub(super) fn hide_extra(&mut self) {
+        let extra = self.entries.extract_if(.., |entry| entry.is_extra());
+        self.obsolete = extra.map(|entry| entry.summary).collect();
     }
 
     /// Returns the version with a client's version ID, or the current version.

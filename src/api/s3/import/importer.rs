@@ -69,7 +69,7 @@ pub(crate) struct ImportContext {
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) erasures: Arc<ErasureRecords>,
     pub(crate) counters: Arc<NodeCounters>,
-    /// The client of each incomplete run, by run ID.
+    /// The client of each import, by run ID.
     pub(crate) sources: Mutex<BTreeMap<u64, Arc<dyn Source>>>,
     /// The erasures as of a log index of the system partition.
     pub(crate) known_erasures: Mutex<Option<(LogIndex, Arc<[ErasureJob]>)>>,

@@ -278,7 +278,7 @@ impl Run {
         std::future::pending().await
     }
 
-    /// Stops reads from the source, once no region needs them.
+    /// Allows the import to be finished, once every region has the imported versions.
     async fn complete(&self) -> Result<(), RequestError> {
         let api = &self.api;
         let admission = api.admitter.admit_unlimited()?;
@@ -305,7 +305,7 @@ impl Run {
         } else if progress.counts.extra > 0 {
             "the source no longer has some imported versions: repeat the import with --prune to delete them"
         } else {
-            "lifecycle rules are paused until `atoll import finish`"
+            "keep the source running until `atoll import finish`, which also resumes lifecycle rules"
         };
         message.clone_into(&mut progress.message);
         Ok(())

@@ -1,6 +1,6 @@
 //! Imports buckets from other S3 stores (decision 0144).
 //!
-//! A bucket document names the source. Until a run has succeeded, the bucket's content is the merge of
+//! A bucket document names the source. Until the import is finished, the bucket's content is the merge of
 //! the source's versions and its own. Client requests read that merge, and the job copies the versions
 //! that are missing from the bucket.
 //!

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::s3::import::copy::VersionCopy;
+use crate::s3::import::copy::{VersionCopy, prune};
 use crate::s3::import::history::{Entry, History, Presence};
 use crate::s3::import::importer::{ImportError, Importer};
 use crate::s3::import::progress::{ImportPhase, ImportProgress, KeyOutcome};
@@ -86,10 +86,6 @@ impl Pass {
                 .transfers
                 .acquire_many(if is_large { LARGE_TRANSFER_PERMITS } else { 1 })
                 .await;
-            // A client request may have copied a version that is newer than the source's listing.
-            if self.importer.import.prunes && history.entries.iter().any(Entry::is_extra) {
-                history = history_of(&self.importer, &history.name).await?;
-            }
             let mut retrier = RETRY.start();
             let mut attempt = 1;
             loop {
@@ -114,12 +110,15 @@ impl Pass {
     async fn import_versions(
         &self,
         history: &History,
-    ) -> Result<(ImportCounts, Vec<(String, ImportError)>), RequestError> {
+    ) -> Result<(ImportCounts, Vec<(String, ImportError)>), ImportError> {
         let mut counts = ImportCounts {
             checked: history.source_versions,
             superseded: history.superseded,
             ..ImportCounts::default()
         };
+        let pruned = prune(&self.importer, history).await?;
+        counts.extra = pruned.extra;
+        self.progress.lock().add_changes(&pruned);
         let mut errors = Vec::new();
         for entry in &history.entries {
             match self.import_version(&history.name, entry).await {
@@ -156,7 +155,6 @@ impl Pass {
             Presence::Copied(version) if refreshes && !version.is_delete_marker => {
                 copy.refresh(version).await?
             }
-            _ if entry.is_extra() && importer.import.prunes => copy.prune().await?,
             _ => counts.extra = entry.is_extra().into(),
         }
         Ok(counts)

@@ -22,7 +22,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 
-use crate::s3::import::copy::VersionCopy;
+use crate::s3::import::copy::{VersionCopy, prune};
 use crate::s3::import::download::{Download, Verifier, describe, part_sizes};
 use crate::s3::import::history::{Entry, Presence};
 use crate::s3::import::importer::{ImportError, Importer};
@@ -46,10 +46,13 @@ pub(in crate::s3) struct ReadThrough {
     importer: Box<Importer>,
     /// Whether the response depends on part sizes, which cost one request each.
     needs_parts: bool,
+    /// Whether copies are served while the source is unavailable.
+    trusts_copies: bool,
 }
 
 impl ReadThrough {
-    /// Returns `None` unless some objects of the bucket may exist only in its source.
+    /// Returns `None` unless the bucket has a source. Even after a successful run, the source can have
+    /// writes from before the applications switched.
     pub(in crate::s3) fn open(call: &Call, bucket: &OpenBucket) -> Result<Option<Self>, RequestError> {
         let level = bucket
             .at_home
@@ -64,7 +67,7 @@ impl ReadThrough {
         settings: &Bucket,
         level: Option<Consistency>,
     ) -> Result<Option<Self>, RequestError> {
-        let Some(import) = settings.incomplete_import() else {
+        let Some(import) = settings.import() else {
             return Ok(None);
         };
         let has_parameter = |name| guard::parameter(&call.head, name).is_some();
@@ -73,10 +76,13 @@ impl ReadThrough {
         } else {
             call.head.headers.contains_key("x-amz-copy-source") && !has_parameter("uploadId")
         };
+        // A repeat is needed because the source has changed, so earlier copies may be outdated.
+        let trusts_copies = import.run == 1 || settings.incomplete_import().is_none();
         let importer = Box::new(Importer::open(&call.api, bucket, import, level)?);
         Ok(Some(Self {
             importer,
             needs_parts,
+            trusts_copies,
         }))
     }
 
@@ -102,8 +108,7 @@ impl ReadThrough {
             if is_final(&local, id) {
                 return Ok(Some(local));
             }
-            // A repeat exists because the source has changed, so an earlier copy may be outdated.
-            if self.importer.import.run > 1 || !local.version.has_import_flag(ImportFlag::WasCurrent) {
+            if !self.trusts_copies || !local.version.has_import_flag(ImportFlag::WasCurrent) {
                 return Ok(self.merged_version(key, id).await?);
             }
             match timeout(REVALIDATION_TIMEOUT, history_of(&self.importer, key.as_str())).await {
@@ -251,7 +256,9 @@ impl ReadThrough {
             return Ok(());
         }
         for _ in 0..ATTEMPTS_MAX {
-            let Some(entry) = self.entry(key, id).await? else {
+            let history = history_of(&self.importer, key.as_str()).await?;
+            prune(&self.importer, &history).await?;
+            let Some(entry) = history.find(id.map(client_version_id).as_deref()) else {
                 return Ok(());
             };
             let mut counts = ImportCounts::default();

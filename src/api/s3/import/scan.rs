@@ -76,7 +76,11 @@ impl Scan<'_> {
                         listed.excluded.insert(version.id.clone());
                     }
                 }
-                histories.push(History::merge(name, listed)?);
+                let mut history = History::merge(name, listed)?;
+                if self.importer.import.prunes {
+                    history.hide_extra();
+                }
+                histories.push(history);
             }
             Ok(ScannedRange { histories, end })
         })

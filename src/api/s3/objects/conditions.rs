@@ -10,6 +10,7 @@ use atoll_core::model::results::ObjectView;
 use axum::http::{HeaderMap, header};
 use s3s::dto::{Range, Timestamp};
 
+use crate::s3::objects::listing;
 use crate::s3::protocol::errors::S3Error;
 use crate::s3::protocol::headers::{header_text, parse_date};
 use crate::s3::request::call::{Call, OpenBucket, no_such_key, precondition_failed, time};
@@ -220,6 +221,6 @@ impl DeleteConditions {
             && self
                 .modified
                 .as_ref()
-                .is_none_or(|expected| *expected == modified)
+                .is_none_or(|expected| *expected == modified || *expected == listing::modified(found.written))
     }
 }

@@ -3,9 +3,12 @@
 //! A truncated page always includes an explicit marker for the next page. The marker can be past
 //! the last returned key, because the scan may have skipped entries after that key.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use atoll_core::model::objects::import::client_version_id;
+use atoll_core::model::records::Version;
 use atoll_core::model::records::rows::ObjectSummary;
 use atoll_core::model::results::{ListedObject, ObjectPage};
 use base64::Engine as _;
@@ -15,7 +18,7 @@ use s3s::S3Response;
 use s3s::dto::{
     CommonPrefix, DeleteMarkerEntry, ETag, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object, ObjectVersion,
-    Owner,
+    Owner, Timestamp,
 };
 use s3s::xml::{SerResult, SerializeContent as _, Serializer};
 
@@ -136,6 +139,17 @@ pub(in crate::s3) fn next_cursor(page: &ObjectPage) -> Option<ObjectPosition> {
     Some(last.unwrap_or(next).clone())
 }
 
+/// Returns the modification time of a version. An imported version keeps the milliseconds that its
+/// source listed, so that synchronization tools find no difference.
+pub(super) fn modified(written: Version) -> Timestamp {
+    let at = written.hlc.wall();
+    if written.is_imported() {
+        (UNIX_EPOCH + Duration::from_millis(at.as_millis())).into()
+    } else {
+        time(at)
+    }
+}
+
 /// Response contents shared by `ListObjects` and `ListObjectsV2`.
 struct RenderedPage {
     contents: Vec<Object>,
@@ -156,7 +170,7 @@ fn render_page(call: &Call, page: ObjectPage, encoder: NameEncoder, owner: Optio
             ListedObject::Version { summary, .. } => rendered.contents.push(Object {
                 key: name,
                 e_tag: Some(ETag::Strong(summary.etag)),
-                last_modified: Some(time(summary.version.hlc.wall())),
+                last_modified: Some(modified(summary.version)),
                 owner: owner.cloned(),
                 size: i64::try_from(summary.size).ok(),
                 storage_class: Some(summary.storage.class.to_string().into()),
@@ -327,7 +341,7 @@ fn write_versions(
                 let marker = DeleteMarkerEntry {
                     is_latest: Some(is_current),
                     key: Some(name),
-                    last_modified: Some(time(summary.version.hlc.wall())),
+                    last_modified: Some(modified(summary.version)),
                     owner: Some(owner.clone()),
                     version_id: Some(client_version_id(&summary.id)),
                 };
@@ -353,7 +367,7 @@ fn version(
         e_tag: Some(ETag::Strong(summary.etag)),
         is_latest: Some(is_current),
         key: Some(name),
-        last_modified: Some(time(summary.version.hlc.wall())),
+        last_modified: Some(modified(summary.version)),
         owner: Some(owner.clone()),
         size: i64::try_from(summary.size).ok(),
         storage_class: Some(summary.storage.class.to_string().into()),

@@ -25,7 +25,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         Put,
         "/v1/cluster/import",
         "Starts or repeats the import of a bucket from another S3 store.\n\n\
-         The bucket must exist. From the response until the run succeeds, every region serves the \
+         The bucket must exist. From the response until the import is finished, every region serves the \
          objects that have not arrived from the source.",
         Handler::Operators("import.start", |api, http| Box::pin(start(api, http))),
         Reveals::Settings,

@@ -22,6 +22,7 @@ from cases.feed import feed
 from cases.first_start import first_start
 from cases.handlers import handlers
 from cases.hubs import hubs
+from cases.import_semantics import import_semantics
 from cases.migration_iam import migration_iam
 from cases.notifications import notifications
 from cases.object_lock import locked_backups, object_lock
@@ -80,6 +81,7 @@ CASES = {
     "migration-regions": migration.regions,
     "migration-faults": migration.faults,
     "migration-iam": migration_iam,
+    "migration-semantics": import_semantics,
     "migration-speed": migration.speed,
     "tickets": tickets,
     "upgrade": upgrade,

@@ -58,9 +58,8 @@ impl Buckets {
                  from regions.toml"
                     .to_owned(),
             )),
-            (Some(bucket), None) if bucket.incomplete_import().is_some() => Err(RequestError::Conflict(
-                "the bucket is being imported: wait for the import, or cancel it with `atoll import \
-                 finish --force`"
+            (Some(bucket), None) if bucket.import().is_some() => Err(RequestError::Conflict(
+                "the bucket is being imported: run `atoll import finish` or `atoll import cancel` first"
                     .to_owned(),
             )),
             (Some(bucket), None) if !bucket.is_being_deleted() => {

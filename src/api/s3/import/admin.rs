@@ -160,7 +160,7 @@ impl ImportAdmin {
         if self.settings(bucket).await?.incomplete_import().is_some() {
             return Err(RequestError::Conflict(format!(
                 "the import of {bucket} has not succeeded, so some objects may exist only in its \
-                 source: wait for it or repeat it, or use --force to continue without those objects"
+                 source: wait for it or repeat it, or cancel it to continue without those objects"
             )));
         }
         Ok(())

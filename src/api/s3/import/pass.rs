@@ -127,7 +127,7 @@ impl Pass {
                     self.progress.lock().add_changes(&changes);
                 }
                 Err(ImportError::Cluster(error)) if error != RequestError::BucketChanged => {
-                    return Err(error);
+                    return Err(error.into());
                 }
                 Err(error) => errors.push((client_version_id(&entry.summary.id), error)),
             }

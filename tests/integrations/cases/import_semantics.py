@@ -1,0 +1,157 @@
+"""Checks the behavior of a bucket while its objects are still in the source (decision 0144).
+
+Most objects are written to the source after the first run, so no job copies them until a repeat.
+"""
+
+import json
+import os
+import random
+import time
+
+from cases.migration import mentions, start, upload_in_parts
+from cluster import until
+from harness import MIB, case, check, check_equal, note
+from minio_source import ROOT, Minio, atoll, connect, destination, inventory, outcome
+
+
+def same(found, expected):
+    check(found == expected, f"expected {str(expected)[:1000]}, but found {str(found)[:1000]}")
+
+
+def read(s3, bucket, key, **options):
+    response = outcome(s3.get_object, Bucket=bucket, Key=key, **options)
+    return response if isinstance(response, int) else response["Body"].read()
+
+
+def listing(s3, operation, bucket, **options):
+    pages = list(s3.get_paginator(operation).paginate(Bucket=bucket, **options))
+    fields = ("Key", "Prefix", "VersionId", "IsLatest", "ETag", "LastModified")
+    kinds = ("Contents", "Versions", "DeleteMarkers", "CommonPrefixes")
+    return {kind: [[entry.get(field) for field in fields] for page in pages for entry in page.get(kind, [])] for kind in kinds}
+
+
+def listings(old, new, node):
+    """A half-imported bucket must list exactly like the completely imported bucket."""
+    rng = random.Random(1)
+    keys = [f"{directory}{name}" for directory in ("", "a/", "a-/", "a/d/", "gone/") for name in ("x", "x-1", "y")]
+
+    def change(s3, count):
+        for key in rng.choices(keys, k=count):
+            (s3.delete_object if rng.random() < 0.3 else s3.put_object)(Bucket="tree", Key=key)
+
+    def snapshot(size):
+        queries = [{}, {"Delimiter": "/"}, {"Delimiter": "/", "Prefix": "a"}, {"Delimiter": "-", "Prefix": "a/"}]
+        operations = ("list_objects", "list_objects_v2", "list_object_versions")
+        return {f"{name} {query}": listing(new, name, "tree", MaxKeys=size, **query) for name in operations for query in queries}
+
+    change(old, 30)
+    atoll(node, "import", "repeat", "tree")
+    change(old, 30)
+    for _ in range(20):
+        old.put_object(Bucket="tree", Key="a/x")
+    same(listing(new, "list_object_versions", "tree"), listing(old, "list_object_versions", "tree"))
+    change(new, 6)
+    page = new.list_object_versions(Bucket="tree", Prefix="gone/")
+    doomed = [{"Key": entry["Key"], "VersionId": entry["VersionId"]} for entry in page["Versions"] + page["DeleteMarkers"]]
+    same(new.delete_objects(Bucket="tree", Delete={"Objects": doomed}).get("Errors"), None)
+    merged = [snapshot(size) for size in (2, 1000)]
+    atoll(node, "import", "finish", "tree")
+    same(new.list_object_versions(Bucket="tree", Prefix="gone/").get("Versions"), None)
+    for found in merged:
+        check_equal("merged listings", found, snapshot(3))
+
+
+def writes(old, new, node):
+    names = "absent match tagged copied itself deleted replaced recreated erased removed newer".split()
+    etags = {key: old.put_object(Bucket="plain", Key=key, Body=key, Tagging="from=old")["ETag"] for key in names}
+    upload_in_parts(old, "plain", "parts")
+    same(read(new, "plain", "parts", PartNumber=2), read(old, "plain", "parts", PartNumber=2))
+    check_equal("objects in the source", inventory(new, "plain"), inventory(old, "plain"))
+    same(outcome(new.put_object, Bucket="plain", Key="absent", IfNoneMatch="*"), 412)
+    new.put_object(Bucket="plain", Key="match", Body="new", IfMatch=etags["match"])
+    tags = [{"Key": "from", "Value": "new"}]
+    new.put_object_tagging(Bucket="plain", Key="tagged", Tagging={"TagSet": tags})
+    new.copy_object(Bucket="plain", Key="copy", CopySource="plain/copied")
+    new.copy_object(Bucket="plain", Key="itself", CopySource="plain/itself", MetadataDirective="REPLACE")
+    for key in ("replaced", "recreated"):
+        new.put_object(Bucket="plain", Key=key, Body="new")
+    for key in ("deleted", "recreated"):
+        new.delete_object(Bucket="plain", Key=key)
+    atoll(node, "erase", "key", "plain", "erased", "--yes")
+    same(read(new, "plain", "erased"), 404)
+    same(new.list_multipart_uploads(Bucket="plain").get("Uploads"), None)
+    atoll(node, "import", "repeat", "plain", "--prune")
+
+    for key in ("replaced", "deleted", "newer"):
+        old.put_object(Bucket="plain", Key=key, Body="later")
+    for key in ("tagged", "copied"):
+        old.delete_object_tagging(Bucket="plain", Key=key)
+    old.delete_object(Bucket="plain", Key="removed")
+    expected = {"match": b"new", "replaced": b"new", "copy": b"copied", "itself": b"itself", "newer": b"later"}
+    expected |= dict.fromkeys(("deleted", "recreated", "erased", "removed"), 404)
+    check_equal("before the last run", {key: read(new, "plain", key) for key in expected}, expected)
+    atoll(node, "import", "finish", "plain")
+    check_equal("after the last run", {key: read(new, "plain", key) for key in expected}, expected)
+    same([new.get_object_tagging(Bucket="plain", Key=key)["TagSet"] for key in ("tagged", "copied")], [tags, []])
+    same(read(new, "plain", "parts", PartNumber=2), read(old, "plain", "parts", PartNumber=2))
+
+
+def locks(old, new, node):
+    def put(key, **options):
+        return {"Bucket": "vault", "Key": key, "VersionId": old.put_object(Bucket="vault", Key=key, **options)["VersionId"]}
+
+    late = put("late")
+    atoll(node, "import", "repeat", "vault")
+    old.put_object_legal_hold(**late, LegalHold={"Status": "ON"})
+    held, released = (put(key, ObjectLockLegalHoldStatus="ON") for key in ("held", "released"))
+    same([outcome(new.delete_object, **version) for version in (held, late)], [403, 403])
+    new.put_object_legal_hold(**released, LegalHold={"Status": "OFF"})
+    atoll(node, "import", "finish", "vault")
+    same(new.delete_object(**released)["VersionId"], released["VersionId"])
+    same(outcome(new.head_object, **released), 404)
+
+
+def lifecycle(old, new, node):
+    def versions():
+        return len(new.list_object_versions(Bucket="aging").get("Versions", []))
+
+    ids = [old.put_object(Bucket="aging", Key="logs/1")["VersionId"] for _ in range(3)]
+    atoll(node, "import", "repeat", "aging")
+    new.delete_object(Bucket="aging", Key="logs/1", VersionId=ids[1])
+    rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}, "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
+    new.put_bucket_lifecycle_configuration(Bucket="aging", LifecycleConfiguration={"Rules": [rule]})
+    # A lifecycle day lasts one second.
+    time.sleep(4)
+    same((versions(), read(new, "aging", "logs/1")), (2, b""))
+    atoll(node, "import", "finish", "aging")
+    until("the imported versions expire", lambda: versions() == 0)
+    until("the exclusion is removed", lambda: not new.list_multipart_uploads(Bucket="aging", Delimiter="/").get("CommonPrefixes"))
+
+
+def quota_and_policy(old, new, node):
+    data = os.urandom(3 * MIB)
+    old.put_object(Bucket="small", Key="large", Body=data)
+    same(outcome(new.delete_bucket, Bucket="small"), 409)
+    atoll(node, "namespace", "put", "small", "--quota-bytes", MIB)
+    mentions(atoll(node, "import", "repeat", "small", status=1), "quota")
+    same(read(new, "small", "large"), data)
+    old.put_object(Bucket="small", Key="hidden", Tagging="secret=yes")
+    denial = {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::small/*"}
+    denial["Condition"] = {"StringEquals": {"s3:ExistingObjectTag/secret": "yes"}}
+    new.put_bucket_policy(Bucket="small", Policy=json.dumps({"Version": "2012-10-17", "Statement": [denial]}))
+    atoll(node, "key", "import", "reader", "--role", "reader")
+    same(read(connect(node.s3_url, ("reader", ROOT[1])), "small", "hidden"), 403)
+
+
+@case
+def import_semantics(sandbox):
+    minio = Minio(sandbox)
+    for line in ("old/plain old/small", "--with-versioning old/tree old/aging", "--with-lock old/vault"):
+        minio.mc("mb", *line.split())
+    home, other = destination(sandbox, (1, 1), tables="\n[objects]\nlifecycle_interval_ms = 1000\nlifecycle_day_ms = 1000\n").nodes
+    start(home, minio.url)
+    for step in (listings, writes, locks, lifecycle, quota_and_policy):
+        note(step.__name__)
+        step(minio.s3, connect(other.s3_url, ROOT), other)
+    mentions(start(home, other.s3_url, "plain", "--settings", "keep", status=1), "same bucket")
+    return "a second region read, listed, updated and deleted objects that had not arrived"

@@ -1,12 +1,19 @@
 //! Stores access keys with a chosen ID and secret (decision 0145).
 
+use std::time::Duration;
+
 use atoll_cluster::tables::iam::access_key_record;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::security::{AccessKeyRecord, ChosenKeyId, Grant, KeySecret, RateLimit, Role};
 use atoll_core::model::time::WallTime;
+use atoll_runtime::wait::wait_until_before;
+use tokio::time::Instant;
 
 use crate::access::access_keys::{AccessKeyAdmin, ChangedAccessKey, check_key_limits};
+
+/// Maximum wait for a new cluster to activate its feature level. Equals the default request timeout.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An access key with a chosen ID and secret.
 pub struct ImportedKey {
@@ -56,7 +63,10 @@ impl AccessKeyAdmin {
                 "this node is still starting: try again in a second",
             ));
         }
-        if self.peers.levels.active() < FeatureLevel::V3 {
+        let levels = &self.peers.levels;
+        let deadline = Instant::now() + ACTIVATION_TIMEOUT;
+        wait_until_before(deadline, || levels.subscribe(), || !levels.expects_activation()).await;
+        if levels.active() < FeatureLevel::V3 {
             return Err(conflict("requires feature level 3: run `atoll upgrade finalize`"));
         }
         let row = self.iam.read(access_key_record(id).id()).await?;

@@ -159,7 +159,7 @@ def migrate(sandbox, sizes, history):
 
     note("importing, and switching the application")
     atoll(first, "import", "iam", minio.export_iam())
-    start(first, gate.url, "--no-wait")
+    start(first, gate.url, "--prune", "--no-wait")
     application.switch(last.s3_url)
     application.proceed()
     part = {"Bucket": "photos", "Key": "video", "Range": f"bytes={5 * MIB - 9}-{5 * MIB + 9}"}
@@ -222,8 +222,9 @@ def rejected_sources(sandbox, minio, node):
     # Without this permission, MinIO omits the retention from its responses.
     minio.mc("mb", "--with-lock", "old/locked")
     minio.s3.put_object(Bucket="locked", Key="held", ObjectLockLegalHoldStatus="ON")
-    grant = {"Effect": "Allow", "NotAction": ["s3:GetObjectLegalHold"], "Resource": ["arn:aws:s3:::*"]}
-    minio.mc("admin", "policy", "create", "old", "weak", sandbox.file("weak", json.dumps({"Version": "2012-10-17", "Statement": [grant]})))
+    grant = {"Effect": "Allow", "Action": ["s3:Get*", "s3:List*"], "Resource": ["arn:aws:s3:::*"]}
+    denial = grant | {"Effect": "Deny", "Action": ["s3:GetObjectLegalHold"]}
+    minio.mc("admin", "policy", "create", "old", "weak", sandbox.file("weak", json.dumps({"Version": "2012-10-17", "Statement": [grant, denial]})))
     minio.mc("admin", "user", "add", "old", "weak", ROOT[1])
     minio.mc("admin", "policy", "attach", "old", "weak", "--user", "weak")
     mentions(atoll(node, "import", "start", minio.url, "locked", "--source-key", "weak", status=1), "legal-hold", "AccessDenied")
@@ -239,7 +240,7 @@ def concurrent_keys(first, second):
     for node in (first, second):
         until("the conflicting key is disabled", lambda: any(key.get("disabled") for key in node.get("/v1/cluster/keys")["keys"]))
         connect(node.s3_url, ("same", ROOT[1])).list_buckets()
-    atoll(first, "key", "import", "different", "--role", "reader", "--replace")
+    atoll(first, "key", "import", "different", "--role", "reader", "--replace", "--wait")
     connect(second.s3_url, ("different", ROOT[1])).list_buckets()
 
 
@@ -276,6 +277,9 @@ def faults(sandbox):
     part.write_bytes(intact)
     gate.corrupts = False
     atoll(node, "import", "repeat")
+    minio.s3.delete_object(Bucket="data", Key="z")
+    mentions(atoll(node, "import", "finish", status=1), "--keep-extra")
+    atoll(node, "import", "repeat", "--prune")
     atoll(node, "import", "finish")
     check_equal("repaired import", inventory(second.s3, "data"), inventory(minio.s3, "data"))
     mentions(start(node, minio.url, "data", status=1), "--settings")

@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 
 def statement(effect, actions, resource, **fields):
     actions = [f"s3:{name}" for name in actions.split()]
-    return {"Effect": effect, **({"Action": actions} if actions else {}), "Resource": [f"arn:aws:s3:::{resource}"], **fields}
+    return {"Effect": effect, "Action": actions, "Resource": [f"arn:aws:s3:::{resource}"], **fields}
 
 
 OWN_PREFIX = {"StringLike": {"s3:prefix": ["${aws:username}/*"]}}
@@ -21,7 +21,6 @@ POLICIES = {
     "objects": [statement("Allow", "GetObject PutObject DeleteObject ListBucket GetObjectTagging", "data/*")],
     "hidden": [statement("Deny", "GetObject DeleteObject", "data/private/*")],
     "versions": [statement("Allow", "GetObjectVersion DeleteObjectVersion ListBucketVersions GetObjectVersionTagging", "*")],
-    "undeletable": [statement("Allow", "", "data/*", NotAction=["s3:DeleteObject"])],
     "directory": [statement("Allow", "GetObject", "data/${ldap:username}/*")],
     "reading": [statement("Allow", "GetObject", "*")],
 }
@@ -35,7 +34,7 @@ USERS = {
     "disabled": "readwrite",
     "nobody": None,
     "former": "readonly",
-    **{name: name for name in ("objects", "versions", "undeletable", "directory")},
+    **{name: name for name in ("objects", "versions", "directory")},
 }
 SERVICE_ACCOUNTS = {"inherits": "member", "narrowed": "john.doe@example.com", "orphan": "disabled", "off": "member", "of-root": ROOT[0]}
 SECRET = "wJal.rXU/K7+MDE NG=é"

@@ -65,7 +65,10 @@ export function imports({ placement }) {
         ],
         State: (job) => badge(job.state),
         Progress: progress,
-        Copied: ({ counts }) => `${count(counts.copied, "version")}, ${bytes(counts.copied_bytes)}`,
+        Copied: ({ counts }) => [
+          `${count(counts.copied, "version")}, ${bytes(counts.copied_bytes)}`,
+          counts.extra > 0 && h("p", badge(`${number(counts.extra)} no longer in the source`, "warn")),
+        ],
         Actions: importActions,
       },
       empty("No imports", prose("To migrate from another S3 store, run `atoll import start URL`.")),

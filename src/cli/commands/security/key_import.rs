@@ -39,6 +39,9 @@ pub(crate) struct KeyImportArgs {
     /// Overwrite the secret and permissions of an existing key
     #[arg(long)]
     replace: bool,
+    /// Wait until all regions accept the key
+    #[arg(long)]
+    wait: bool,
 }
 
 /// Returns as much of a valid ID as fits in a key's name.
@@ -65,7 +68,9 @@ pub(super) async fn run(args: KeyImportArgs, context: &mut Context) -> Result<Co
         replace: args.replace,
     };
     let (raw, changed) = client.import_access_key(&settings, &key).await?;
-    wait_for_regions(&client, &changed).await?;
+    if args.wait {
+        wait_for_regions(&client, &changed).await?;
+    }
     let effect = changed
         .effect
         .map(|effect| effect.to_string())

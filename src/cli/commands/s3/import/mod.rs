@@ -62,6 +62,9 @@ The import runs in the cluster, and continues if this command is interrupted.")]
         /// Do not copy the changes since the last run, for example because the source is gone
         #[arg(long)]
         no_repeat: bool,
+        /// Keep imported versions that the source has deleted since
+        #[arg(long)]
+        keep_extra: bool,
     },
     /// Detach incomplete imports; Atoll stops serving the objects that it has not copied
     Cancel {
@@ -130,7 +133,7 @@ pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result
     let node = context.connection.nodes().swap_remove(0);
     let client = Client::with_timeout(node, &context.connection.options, REQUEST_TIMEOUT)?;
     let mut report = Report::default();
-    let (selection, force) = match command {
+    let (selection, force, keep_extra) = match command {
         ImportCommand::Start(args) => return Box::pin(start::run(&args, &client, context)).await,
         ImportCommand::Iam(args) => return iam::run(&args, context).await,
         ImportCommand::Status { selection, wait } => {
@@ -159,16 +162,29 @@ pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result
             }
             return report.conclude(&wait, &client, context).await;
         }
-        ImportCommand::Finish { selection, no_repeat } => {
+        ImportCommand::Finish {
+            selection,
+            no_repeat,
+            keep_extra,
+        } => {
             if !no_repeat {
                 catch_up(&selection.imports(&client, context).await?, &client).await?;
             }
-            (selection, false)
+            (selection, false, keep_extra)
         }
-        ImportCommand::Cancel { buckets } => (Selection { buckets }, true),
+        ImportCommand::Cancel { buckets } => (Selection { buckets }, true, true),
     };
     let mut detached = Vec::new();
-    for Import { bucket, .. } in selection.imports(&client, context).await? {
+    for Import { bucket, counts, .. } in selection.imports(&client, context).await? {
+        if counts.extra > 0 && !keep_extra {
+            let detail = format!(
+                "Atoll has {} that the source has deleted: add --keep-extra, or apply the deletions \
+                 with `atoll import repeat --prune {bucket}`",
+                text::plural(counts.extra, "version")
+            );
+            report.record(&bucket, Err(CliError::JobFailed(detail)));
+            continue;
+        }
         match client.finish_import(&bucket, force).await {
             Ok(()) => {
                 note(&format!("{bucket} no longer uses its source"));

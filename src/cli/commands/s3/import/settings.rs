@@ -1,4 +1,4 @@
-//! Copies the settings of a bucket, and reports those that have no equivalent.
+//! Copies the settings of a bucket, and reports each setting without an equivalent.
 
 use std::collections::BTreeMap;
 

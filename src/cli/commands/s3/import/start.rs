@@ -47,6 +47,9 @@ pub(crate) struct StartArgs {
     /// except in a repeated import]
     #[arg(long, value_name = "MODE")]
     settings: Option<SettingsMode>,
+    /// Also apply deletions in the source until `atoll import finish`; do not empty the source earlier
+    #[arg(long)]
+    prune: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -209,7 +212,7 @@ pub(super) async fn run(
                 source.bucket = bucket;
                 let start = StartImport {
                     source: Some(source.clone()),
-                    prune: false,
+                    prune: args.prune,
                 };
                 report.record(
                     &name,

@@ -148,7 +148,7 @@ def import_semantics(sandbox):
     minio = Minio(sandbox)
     for line in ("old/plain old/small", "--with-versioning old/tree old/aging", "--with-lock old/vault"):
         minio.mc("mb", *line.split())
-    home, other = destination(sandbox, (1, 1), tables="\n[objects]\nlifecycle_interval_ms = 1000\nlifecycle_day_ms = 1000\n").nodes
+    home, other = destination(sandbox, (1, 1), objects=", lifecycle_interval_ms = 1000, lifecycle_day_ms = 1000").nodes
     start(home, minio.url)
     for step in (listings, writes, locks, lifecycle, quota_and_policy):
         note(step.__name__)

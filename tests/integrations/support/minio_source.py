@@ -120,11 +120,12 @@ def atoll(node, *arguments, stdin=ROOT[1], status=0):
     return result.stdout if "--json" in arguments else output
 
 
-def destination(sandbox, sizes=(1,), partitions=4, tables=""):
+def destination(sandbox, sizes=(1,), partitions=4, objects=""):
     """Starts an authenticated cluster with the given nodes per region, and imports the root key."""
 
     def prepare(cluster):
         cluster.nodes = [node for region, size in zip(REGIONS, sizes) for node in cluster.nodes_of(region)[:size]]
+        cluster.objects += objects
         cluster.run("key", "init", "--dir", cluster.certificates)
         for node in cluster.nodes:
             # The status of the links requires a key.
@@ -132,7 +133,7 @@ def destination(sandbox, sizes=(1,), partitions=4, tables=""):
             node.headers = {"Authorization": "Bearer " + ".".join(ROOT)}
             node.s3 = connect(node.s3_url, ROOT, attempts=5)
 
-    cluster = sandbox.cluster("new", tables, regions=REGIONS[: len(sizes)], nodes=max(sizes), partitions=partitions, prepare=prepare)
+    cluster = sandbox.cluster("new", regions=REGIONS[: len(sizes)], nodes=max(sizes), partitions=partitions, prepare=prepare)
     atoll(cluster.nodes[0], "key", "import", ROOT[0], "--role", "admin")
     return cluster
 

@@ -16,7 +16,27 @@ from harness import case, check
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "atoll"
 
 # Tests that must fail, with the reason.
-S3FS_EXCEPTIONS = {}
+S3FS_EXCEPTIONS = {
+    "test_append": "Atoll stores and reports REDUCED_REDUNDANCY as STANDARD",
+    "test_rm": "expects a quiet DeleteObjects to list the deleted keys, unlike Amazon S3",
+    "test_xattr": "expects a copy to keep the ACL of its source, unlike Amazon S3",
+} | dict.fromkeys(
+    (
+        "test_bucket_versioning",
+        "test_makedirs",
+        "test_makedirs_existing_bucket",
+        "test_makedirs_pure_bucket_error_on_exist",
+        "test_makedirs_pure_bucket_exist_ok",
+        "test_mkdir",
+        "test_mkdir_bucket_and_key_1",
+        "test_mkdir_bucket_and_key_2",
+        "test_mkdir_client_region_name",
+        "test_mkdir_existing_bucket",
+        "test_mkdir_region_name",
+        "test_rmdir",
+    ),
+    "the bucket name has an underscore, which Amazon S3 also rejects",
+)
 S3TRANSFER_EXCEPTIONS = {}
 # Tests that are excluded by number, because the suite stops at its first failure.
 S3CMD_EXCEPTIONS = {}
@@ -76,7 +96,7 @@ def run_pytest(sandbox, package, exceptions, *arguments):
 
 @case
 def s3fs_suite(sandbox):
-    return run_pytest(sandbox, "s3fs", S3FS_EXCEPTIONS, "-p", "moto_replacement", "s3fs/tests")
+    return run_pytest(sandbox, "s3fs", S3FS_EXCEPTIONS, "-p", "moto", "s3fs/tests")
 
 
 @case

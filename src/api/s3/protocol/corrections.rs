@@ -71,7 +71,7 @@ pub(in crate::s3) async fn correct(call: &Call, response: &mut Response<Body>) -
     }
     // An XML parser would turn a literal carriage return into a line feed.
     let document = String::from_utf8_lossy(&document).replace('\r', "&#13;");
-    let document = explain_authentication(call, document);
+    let document = complete_error(call, document);
     if is_policy_violation(&document) {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }
@@ -94,8 +94,8 @@ pub(in crate::s3) async fn correct(call: &Call, response: &mut Response<Body>) -
     code
 }
 
-/// Adds advice to the authentication errors that s3s reports without any.
-fn explain_authentication(call: &Call, document: String) -> String {
+/// Adds the advice and the elements that s3s omits from some errors.
+fn complete_error(call: &Call, document: String) -> String {
     if document.contains("<Code>SignatureDoesNotMatch</Code></Error>") {
         let host = escape(header_text(&call.head.headers, header::HOST).unwrap_or_default());
         let method = escape(call.head.method.as_str());
@@ -114,8 +114,33 @@ fn explain_authentication(call: &Call, document: String) -> String {
         let now = format_wall_time(call.now());
         let end = format!(": the server's time is {now}; synchronize both clocks</Message>");
         document.replace("</Message>", &end)
+    } else if document.contains("<Code>InvalidBucketName</Code></Error>") {
+        let end = "<Message>the bucket name is invalid: use 3 to 63 lowercase letters, digits, hyphens and \
+             dots, and start and end with a letter or digit</Message></Error>";
+        document.replace("</Error>", end)
+    } else if document.contains("<Code>PreconditionFailed</Code>")
+        && let Some(name) = only_condition(&call.head.headers)
+    {
+        // s3fs needs this element to report that a file already exists.
+        document.replace("</Error>", &format!("<Condition>{name}</Condition></Error>"))
     } else {
         document
+    }
+}
+
+/// Returns the name of the request's conditional header, unless the request has several.
+fn only_condition(headers: &HeaderMap) -> Option<&'static str> {
+    let names = headers.keys().map(|name| name.as_str());
+    let is_condition = |name: &&str| {
+        ["if-", "x-amz-if-", "x-amz-copy-source-if-"]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+    };
+    match names.filter(is_condition).collect::<Vec<_>>()[..] {
+        ["if-match"] => Some("If-Match"),
+        ["if-none-match"] => Some("If-None-Match"),
+        ["if-unmodified-since"] => Some("If-Unmodified-Since"),
+        _ => None,
     }
 }
 

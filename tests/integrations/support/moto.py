@@ -1,4 +1,4 @@
-"""A pytest plugin that runs the tests of s3fs against AWS_ENDPOINT_URL instead of moto's server."""
+"""Replaces moto, so that the tests of s3fs run against AWS_ENDPOINT_URL. Also a pytest plugin."""
 
 import os
 import sys
@@ -23,9 +23,8 @@ def delete_buckets():
 
 
 # A high version enables the tests that moto is too old for.
-moto = mock.Mock(__version__="999")
-for module in ("moto", "moto.moto_server", "moto.moto_server.threaded_moto_server"):
-    sys.modules[module] = moto
+__version__ = "999"
+sys.modules["moto.moto_server"] = sys.modules["moto.moto_server.threaded_moto_server"] = mock.Mock()
 
 
 def pytest_collection_finish():

@@ -23,6 +23,7 @@ from cases.first_start import first_start
 from cases.handlers import handlers
 from cases.hubs import hubs
 from cases.import_semantics import import_semantics
+from cases.joining import join, join_faults
 from cases.migration_iam import migration_iam
 from cases.notifications import notifications
 from cases.object_lock import locked_backups, object_lock
@@ -77,6 +78,8 @@ CASES = {
     "search": search,
     "dns": dns,
     "hubs": hubs,
+    "join": join,
+    "join-faults": join_faults,
     "migration": migration.single_node,
     "migration-regions": migration.regions,
     "migration-faults": migration.faults,

@@ -12,6 +12,7 @@ use atoll_core::config::{ClusterConfig, ConfigError, HostPort, HostPortError, Pl
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
 use atoll_node::{BeforeServing, ConfigFile, Node, NodeOptions, StartError};
 use atoll_runtime::env::{SystemClock, error_chain};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_services::admin::ReloadMode;
 use atoll_services::join::SharedStore;
 use clap::Args;
@@ -259,8 +260,8 @@ impl ServeArgs {
         tracing::info!(node = %node.id(), region = %node.region(), url = %node.url(), "serving");
         warn_if_unencrypted(&config, files.node);
         if let Some(dir) = &files.dir {
-            // Keep the node running even if stdout is closed.
-            let _ = print_line(&banner(dir, &config, files.node, key.as_ref())?);
+            let text = banner(dir, &config, files.node, key.as_ref())?;
+            tokio::spawn(print_when_joined(text, files.shared.clone()));
         }
         let signal = loop {
             let next = tokio::select! {
@@ -288,6 +289,16 @@ impl ServeArgs {
         traces.finish().await;
         Ok(())
     }
+}
+
+/// Prints the banner. A new region first copies the cluster's data, and serves no requests until then.
+async fn print_when_joined(banner: String, shared: Option<Arc<SharedStore>>) {
+    let mut retrier = RetryPolicy::ADMIN.start();
+    while shared.as_ref().is_some_and(|store| store.is_joining()) {
+        retrier.pause().await;
+    }
+    // Keep the node running even if stdout is closed.
+    let _ = print_line(&banner);
 }
 
 /// Starts the node, and creates the initial key and buckets before it accepts connections.

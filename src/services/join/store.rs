@@ -98,12 +98,8 @@ impl SharedStore {
             merge_error: Mutex::default(),
             last_seen: Mutex::default(),
         };
-        if store.is_file_edited() {
-            let edited = config.with_extension("toml.edited");
-            if fs::rename(config, &edited).is_ok() {
-                tracing::warn!(moved_to = %edited.display(), "regions.toml differs from the cluster's configuration, which takes precedence: change settings with `atoll config set` or `atoll config apply`");
-            }
-            write(config, &store.state().document.text, PUBLIC)?;
+        if store.revision() > 0 {
+            store.write_config(&store.state().document.text)?;
         }
         Ok(store)
     }
@@ -178,7 +174,7 @@ impl SharedStore {
         }
         let has_new_text = next.document.text != current.document.text;
         if has_new_text {
-            write(&self.config, &next.document.text, PUBLIC)?;
+            self.write_config(&next.document.text)?;
         }
         write(
             &self.config.with_file_name(Self::FILE_NAME),
@@ -189,6 +185,23 @@ impl SharedStore {
             .fetch_or(has_new_text || next.secrets != current.secrets, Ordering::SeqCst);
         *self.state.lock() = Arc::new(next);
         Ok(())
+    }
+
+    /// Updates `regions.toml`, and keeps a copy of any edits.
+    fn write_config(&self, text: &str) -> io::Result<()> {
+        let found = read(&self.config)?;
+        if found.as_deref() == Some(text) {
+            return Ok(());
+        }
+        if let Some(edited) = found
+            && self.revision() > 0
+            && edited != self.state().document.text
+        {
+            let copy = self.config.with_extension("toml.edited");
+            write(&copy, &edited, PRIVATE)?;
+            tracing::warn!(moved_to = %copy.display(), "regions.toml differed from the cluster's configuration, which takes precedence: change settings with `atoll config set` or `atoll config apply`");
+        }
+        write(&self.config, text, PRIVATE)
     }
 
     /// Records that a reload has read the files of `loaded`, or newer files.

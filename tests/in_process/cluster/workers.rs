@@ -32,6 +32,8 @@ use crate::harness::{ClusterNode, DEADLINE, TestCluster, check, until, wait_unti
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Needs {
     Nothing,
+    /// The cluster accepts invites.
+    Invites,
     /// The cluster has another region.
     Peers,
     /// The region has several nodes.
@@ -79,6 +81,9 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("coordinator/handovers", Worker, false, Nothing),
     ("coordinator/rollback-check", Worker, false, Nothing),
     ("coordinator/bandwidth", Worker, false, Nothing),
+    ("coordinator/config-sync", Worker, false, Needs::Invites),
+    ("coordinator/config-members", Worker, false, Needs::Invites),
+    ("coordinator/enrollment", Task, false, Needs::Invites),
     ("coordinator/promotion", Worker, false, Nothing),
     ("coordinator/upgrade", Worker, false, Nothing),
     ("coordinator/departures", Worker, false, Nothing),

@@ -245,7 +245,10 @@ impl ConfigFile {
         // Skip the reload if nothing has changed.
         if mode == ReloadMode::NewIncarnation
             || version != state.version
-            || state.certificates.as_ref() != Some(&certificates)
+            || state
+                .certificates
+                .as_ref()
+                .is_none_or(|active| !active.is_equivalent(&certificates))
             || state.auth_key != auth_key
         {
             state.pending = Some(PendingConfig {

@@ -357,6 +357,6 @@ fn enroller(
         .filter(|_| node.scope.placement.is_none())?;
     let membership = Arc::clone(&coordinator.membership);
     let node_admin = Arc::clone(node_admin);
-    let shared = component!(SharedConfig: node.{identity, peers}, membership, node_admin, store);
+    let shared = component!(SharedConfig: node.{identity, access, peers}, membership, node_admin, store);
     Some(component!(Enroller: node.{clock, audit}, shared))
 }

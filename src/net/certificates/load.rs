@@ -12,7 +12,7 @@ use atoll_runtime::env::PeerIdentity;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::files::{read_certificates, read_key};
-use super::identity::{check_ca, parse_identity, validity_of};
+use super::identity::{check_ca, has_online_issuer, parse_identity, validity_of};
 use super::{CertificateDir, CertificateError, CertificateFiles, NodeName, Validity, verify};
 
 /// A node's certificate chain, key and trusted CAs, checked for consistency and validity at load
@@ -69,6 +69,12 @@ impl NodeCertificates {
             key,
             identity,
         })
+    }
+
+    /// Returns whether `other` is the same, apart from an automatic renewal.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        let is_renewal = self.key == other.key && self.cas == other.cas && has_online_issuer(&other.chain[0]);
+        is_renewal || self == other
     }
 }
 

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_auth::RelayCipher;
+use atoll_cluster::metadata::AccessCatalog;
 use atoll_cluster::rpc::{Rpc as _, broadcast, calls, query};
 use atoll_cluster::state::{NodeIdentity, PeerRegions};
 use atoll_coordinator::cluster::{AgreementOutcome, Decision, RegionListManager};
@@ -48,6 +50,7 @@ pub(super) type Transition<'a> =
 pub struct SharedConfig {
     pub(crate) identity: NodeIdentity,
     pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) access: Arc<AccessCatalog>,
     pub(crate) membership: Arc<RegionListManager>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub store: Arc<SharedStore>,
@@ -102,12 +105,36 @@ impl SharedConfig {
 
     /// Handles the request that `exchange` sends.
     pub async fn on_exchange(&self, from: PeerNode, offered: &[u8]) -> Result<Bytes, RequestError> {
-        self.merge(serde_json::from_slice(offered).map_err(|error| internal(&error))?)
+        let (cipher, offered) = self.open(from.node, offered)?;
+        self.merge(serde_json::from_slice(&offered).map_err(|error| internal(&error))?)
             .await?;
-        Ok(to_json(&(
-            self.store.state().for_node(from.node),
-            self.local_state(),
+        let response = to_json(&(self.store.state().for_node(from.node), self.local_state()));
+        Ok(self.seal(cipher, from.node, &response))
+    }
+
+    /// Encrypts a message under `auth.key`, so that a stolen node key can neither read nor replace
+    /// the shared secrets (decision 0034).
+    fn seal(&self, cipher: RelayCipher<'_>, to: NodeId, message: &[u8]) -> Bytes {
+        cipher
+            .seal(&context(self.identity.node, to), message.to_vec())
+            .into()
+    }
+
+    /// Decrypts a message, and returns it with the cipher that the sender has used.
+    fn open(&self, from: NodeId, sealed: &[u8]) -> Result<(RelayCipher<'_>, Vec<u8>), RequestError> {
+        let local = self.identity.node;
+        for cipher in self.ciphers() {
+            if let Some(message) = cipher.open(&context(from, local), sealed) {
+                return Ok((cipher, message));
+            }
+        }
+        Err(RequestError::Conflict(format!(
+            "{from} and {local} do not have the same auth.key: copy the current file to both nodes"
         )))
+    }
+
+    fn ciphers(&self) -> Vec<RelayCipher<'_>> {
+        RelayCipher::all(self.access.rules.auth_key.as_deref())
     }
 
     /// Applies `transition` to the latest document, and returns once the result has been chosen and
@@ -251,8 +278,17 @@ impl SharedConfig {
         id: PeerNode,
         connection: &dyn Connection,
     ) -> Result<ApplyState, RequestError> {
-        let request = calls::ExchangeConfig(to_json(&self.store.state().for_node(id.node))).encode();
-        let response = query::call(connection, request, NODE_TIMEOUT).await??;
+        let offered = to_json(&self.store.state().for_node(id.node));
+        let mut response = Ok(Bytes::new());
+        // During a rotation, the peer has only some of this node's versions of `auth.key`.
+        for cipher in self.ciphers() {
+            let request = calls::ExchangeConfig(self.seal(cipher, id.node, &offered)).encode();
+            response = query::call(connection, request, NODE_TIMEOUT).await?;
+            if response.is_ok() {
+                break;
+            }
+        }
+        let (_, response) = self.open(id.node, &response?)?;
         let (state, progress): (SharedState, ApplyState) =
             serde_json::from_slice(&response).map_err(|error| internal(&error))?;
         self.merge(state).await?;
@@ -318,6 +354,10 @@ pub(super) fn to_json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value)
         .expect("all map keys are strings")
         .into()
+}
+
+fn context(from: NodeId, to: NodeId) -> Vec<u8> {
+    format!("shared state from {from} to {to}").into_bytes()
 }
 
 fn internal(error: &dyn std::error::Error) -> RequestError {

@@ -146,6 +146,7 @@ def rotation(sandbox):
 
     note("rotating the CA")
     first.cli("certs", "init", "--cluster", first.settings()["cluster"][0], "--add", "--dir", first.certs)
+    first.cli("config", "reload")
     first.cli("config", "share-secrets")
     check(not (edge.certs / "ca.key").exists(), "a node without the CA key received the new key")
     for member in (edge, first):
@@ -157,6 +158,7 @@ def rotation(sandbox):
                 shutil.copy(first.certs / name, edge.certs)
         member.cli("config", "reload")
     first.cli("certs", "retire", "--dir", first.certs)
+    first.cli("config", "reload")
     first.cli("config", "share-secrets")
     wait_for_cluster(members)
 
@@ -173,9 +175,9 @@ def rotation(sandbox):
 
 @case
 def faults(sandbox):
-    libraries = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+    libraries = glob.glob("/usr/lib/*/datefudge/datefudge.so")
     if not libraries:
-        raise Skipped("libfaketime is not installed")
+        raise Skipped("datefudge is not installed")
     node = Member(sandbox, "main-1")
     node.create()
 
@@ -215,9 +217,14 @@ def faults(sandbox):
 
     note("creating a cluster with a wrong clock")
     node = Member(sandbox, "clock")
-    clock = {"LD_PRELOAD": libraries[0], "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
-    node.create(FAKETIME="+2y", **clock)
-    for offset in ("+0", "-2y", "+5y"):
-        node.start(FAKETIME=offset, **clock)
+
+    def clock(years_ahead):
+        return {"LD_PRELOAD": libraries[0], "DATEFUDGE": str(-years_ahead * 365 * 86400)}
+
+    node.create(**clock(2))
+    for years_ahead in (0, -2, 5):
+        before = node.files[1].read_text()
+        node.start(**clock(years_ahead))
+        check(node.files[1].read_text() != before, "the clock had no effect")
         node.call("GET", "/health/live")
     return "certificates survive a full disk, crashes and wrong clocks"

@@ -345,6 +345,8 @@ def placements(sandbox):
     console.click("Buckets", "link")
     console.submit("Create bucket", bucket="scans", placement="eu")
     console.upload({"scan.txt": b"private"}, "text/plain")
+    console.click("Download directory")
+    console.shows("Downloaded 1 object")
     check(node.s3.get_bucket_location(Bucket="scans")["LocationConstraint"] == "eu", "the bucket is not in the placement")
     console.click("Records", "link")
     console.submit("Create namespace", namespace="patients", placement="eu")

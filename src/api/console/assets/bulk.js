@@ -49,9 +49,6 @@ async function deleteAll(bucket, entries, { signal, show }) {
   let deleted = 0;
   let failed = 0;
   let firstFailure;
-  const summary = () =>
-    `Deleted ${count(deleted, "object")}` +
-    (failed ? `. Could not delete ${number(failed)}, including ${firstFailure}` : "");
   try {
     for await (const objects of expand(bucket, entries, signal)) {
       show(`Deleting objects: ${number(deleted)} done`);
@@ -61,10 +58,12 @@ async function deleteAll(bucket, entries, { signal, show }) {
       firstFailure ??= failures[0];
     }
   } catch (error) {
-    throw new Error(`The deletion stopped after at least ${count(deleted, "object")}: ${error.message}`);
+    const done = count(deleted, "object");
+    throw new Error(`The deletion stopped after at least ${done}: ${error.message}`);
   }
-  if (failed) throw new Error(summary());
-  return summary();
+  const summary = `Deleted ${count(deleted, "object")}`;
+  if (!failed) return summary;
+  throw new Error(`${summary}. Could not delete ${number(failed)}, including ${firstFailure}`);
 }
 
 /** Deletes up to 1,000 objects, and returns a description of each failure. */
@@ -97,7 +96,8 @@ async function download(bucket, prefix, entries, task) {
   if (!objects.length) throw new Error("The selection contains no objects.");
   const directory = (entries.length === 1 && entries[0].prefix) || prefix;
   const fileName = `${directory.split("/").at(-2) || bucket}.zip`;
-  const files = safeNames(objects.map((object) => ({ ...object, name: relativeName(object, prefix) })));
+  const named = objects.map((object) => ({ ...object, name: relativeName(object, prefix) }));
+  const files = safeNames(named);
   const total = files.reduce((sum, { size }) => sum + size, 0);
   const save = async (write, { signal, show }) => {
     const onProgress = (done) =>
@@ -147,6 +147,7 @@ function reader(bucket, files, signal, onProgress) {
       }
       if (done !== end) throw new Error("the response has the wrong size");
     } catch (error) {
+      if (signal.aborted) throw new Error("The download was canceled. Nothing was saved.");
       const reason = error.status === 412 ? "it was overwritten. Try again." : error.message;
       throw new Error(`Nothing was saved. Cannot download ${visible(file.key)}: ${reason}`);
     }

@@ -22,6 +22,8 @@ import {
 const POLL_MS = 2000;
 /** Usage and capacity change slowly, and each query involves all nodes of a region. */
 const SLOW_POLL_MS = 30_000;
+/** A region that is further behind does not count toward the failure tolerance. */
+const SPARE_LAG_MS_MAX = 60_000;
 const SAMPLES_MAX = 90;
 /** Larger clusters are drawn as a tree. */
 const ELLIPSE_REGIONS_MAX = 6;
@@ -201,18 +203,24 @@ function contents(list) {
   ];
 }
 
+function isCurrent({ nodes, peers }) {
+  const incoming = nodes[0].exposure?.incoming;
+  const isBehind = incoming?.bytes > 0 && incoming.oldest_ms > SPARE_LAG_MS_MAX;
+  return !isBehind && peers.some(({ link }) => link === "up");
+}
+
 /** Shows how many more regions, and nodes in a region, can fail without losing replicated data. */
 function failureTolerance(regions) {
   const result = (value, detail, tone) => tile("Failure tolerance", value, muted(detail), tone);
   const reports = regions
     .filter(({ nodes, health }) => nodes.length && health !== "recovering")
-    .map(({ name, nodes, peers }) => ({ name, peers, ...nodes[0].durability }));
+    .map((region) => ({ ...region, ...region.nodes[0].durability }));
   const failed = reports.find(({ state }) => ["lost", "unavailable"].includes(state));
   if (failed) return result("None", `Data is ${failed.state} in ${failed.name}`, "bad");
   if (!reports.length || reports.some((report) => report.failure_tolerance == null))
     return result("Unknown", "Waiting for a survey of the data", "warn");
   const nodes = Math.min(...reports.map((report) => report.failure_tolerance));
-  const linked = reports.filter(({ peers }) => peers.some(({ link }) => link === "up"));
+  const linked = reports.filter(isCurrent);
   const groups = [regionNames(), ...state.topology.placements.map(({ regions }) => regions)];
   const replicas = groups.map((group) => linked.filter(({ name }) => group.includes(name)).length);
   const spare = Math.min(...replicas) - 1;

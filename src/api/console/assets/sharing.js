@@ -18,7 +18,12 @@ import {
 
 /** Identifies the policy statement that the console manages. */
 const PUBLIC_READ = "ConsolePublicRead";
-const BLOCKS = ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"];
+const BLOCKS = [
+  "BlockPublicAcls",
+  "IgnorePublicAcls",
+  "BlockPublicPolicy",
+  "RestrictPublicBuckets",
+];
 
 async function loadPolicy(bucket) {
   const stored = await s3("GET", { bucket }, { query: { policy: true } }).catch(nullIfMissing);
@@ -107,7 +112,7 @@ export async function publicAccess(bucket) {
 /** The lists in a CORS rule: element, label and options of the form field. */
 const CORS_LISTS = [
   ["AllowedOrigin", "Origins", { required: true, hint: "Such as https://app.example.org, or *" }],
-  ["AllowedMethod", "Methods", { required: true, value: "GET, HEAD", hint: "GET, HEAD, PUT, POST, DELETE" }],
+  ["AllowedMethod", "Methods", { required: true, value: "GET, HEAD", hint: "Or PUT, POST, DELETE" }],
   ["AllowedHeader", "Request headers", { value: "*" }],
   ["ExposeHeader", "Exposed headers", { value: "ETag", hint: "Multipart uploads need ETag." }],
 ];
@@ -118,9 +123,10 @@ function corsRule(values, id) {
   const list = (element) => values[element].split(/[\s,]+/).filter(Boolean);
   values.AllowedMethod = values.AllowedMethod.toUpperCase();
   // The server accepts any text, but browsers send an origin with a scheme and without a path.
-  const invalid = list("AllowedOrigin").find((origin) => !/^(\*[^/]*|null|.+:\/\/[^/]+)$/.test(origin));
+  const pattern = /^(\*[^/]*|null|.+:\/\/[^/]+)$/;
+  const invalid = list("AllowedOrigin").find((origin) => !pattern.test(origin));
   if (invalid)
-    throw new Error(`${invalid} is not an origin. Use https://HOST, without a path or final slash.`);
+    throw new Error(`${invalid} is not an origin. Use https://HOST, without a final slash.`);
   return xml(
     "CORSRule",
     id && xml("ID", id),
@@ -136,7 +142,8 @@ export async function cors(bucket) {
   const replace = async (old, ...added) => {
     const rules = await load();
     const index = old ? rules.findIndex((rule) => rule.isEqualNode(old)) : rules.length;
-    if (index < 0) throw new Error("Nothing was saved, because the rule has changed. Reload the page.");
+    if (index < 0)
+      throw new Error("Nothing was saved, because the rule has changed. Reload the page.");
     rules.splice(index, 1, ...added);
     return rules.length
       ? sendXml("PUT", { bucket }, query, xml("CORSConfiguration", rules))

@@ -418,7 +418,8 @@ export function showCopyable(title, explanation, values) {
     return h(
       ".copyable",
       field("text", label, { value, rows, readonly: true, onfocus }),
-      navigator.clipboard && h("button", { type: "button", title: `Copy: ${label}`, onclick }, "Copy"),
+      navigator.clipboard &&
+        h("button", { type: "button", title: `Copy: ${label}`, onclick }, "Copy"),
     );
   };
   dialog(title, [h("p", explanation), Object.entries(values).map(row)]);

@@ -17,7 +17,7 @@ use crate::error::note;
 use crate::text;
 
 /// Maximum delay that each lookup adds to a command.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of edits between a misspelled name and the suggested name.
 const EDITS_MAX: usize = 2;

@@ -64,11 +64,11 @@ def create_accounts(sandbox, minio):
     return expiry
 
 
-def permissions(url):
+def permissions(url, attempts=1):
     """Returns the result of each request for each account."""
     root, found = connect(url, ROOT), {}
     for account in (*USERS, *SERVICE_ACCOUNTS):
-        s3 = connect(url, (account, SECRET))
+        s3 = connect(url, (account, SECRET), attempts=attempts)
         listing = outcome(s3.list_buckets)
         found[account, "buckets"] = [] if listing == 403 else [bucket["Name"] for bucket in listing["Buckets"]]
         requests = [(name, {}) for name in ("list_objects_v2", "list_object_versions", "head_bucket", "get_bucket_versioning")]
@@ -148,7 +148,8 @@ def migration_iam(sandbox):
     keys = node.get("/v1/cluster/keys")["keys"]
     expiring = {key["id"]: key["expires_at"][:19] for key in keys if "expires_at" in key and not key.get("disabled")}
     check_equal("expiry", expiring, {"narrowed": expiry[:19]})
-    allowed = permissions(minio.url)
+    # MinIO resets connections after some denials.
+    allowed = permissions(minio.url, attempts=3)
     check_equal("permissions", permissions(node.s3_url), allowed)
 
     minio.mc("admin", "user", "enable", "old", "disabled")

@@ -58,14 +58,14 @@ impl AccessKeyAdmin {
         let auth_key = self.auth_key()?;
         let id = imported.id.canonical();
         let conflict = |detail: &str| RequestError::Conflict(format!("access key {} {detail}", imported.id));
-        if self.peers.levels.expects_activation() {
+        let levels = &self.peers.levels;
+        let deadline = Instant::now() + ACTIVATION_TIMEOUT;
+        wait_until_before(deadline, || levels.subscribe(), || !levels.expects_activation()).await;
+        if levels.expects_activation() {
             return Err(RequestError::unavailable(
                 "this node is still starting: try again in a second",
             ));
         }
-        let levels = &self.peers.levels;
-        let deadline = Instant::now() + ACTIVATION_TIMEOUT;
-        wait_until_before(deadline, || levels.subscribe(), || !levels.expects_activation()).await;
         if levels.active() < FeatureLevel::V3 {
             return Err(conflict("requires feature level 3: run `atoll upgrade finalize`"));
         }

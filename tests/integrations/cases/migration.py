@@ -153,7 +153,7 @@ def migrate(sandbox, sizes, history):
     populate(minio, history)
     expected = {bucket: (inventory(minio.s3, bucket), settings(minio.s3, bucket)) for bucket in STATIC_BUCKETS}
     gate = Gate(sandbox, minio.port)
-    cluster = destination(sandbox, sizes)
+    cluster = destination(sandbox, sizes, encrypted=True)
     first, last = cluster.nodes[0], cluster.nodes[-1]
     application = Application(sandbox, minio.url)
 

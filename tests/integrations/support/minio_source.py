@@ -120,13 +120,17 @@ def atoll(node, *arguments, stdin=ROOT[1], status=0):
     return result.stdout if "--json" in arguments else output
 
 
-def destination(sandbox, sizes=(1,), partitions=4, objects=""):
+def destination(sandbox, sizes=(1,), partitions=4, objects="", encrypted=False):
     """Starts an authenticated cluster with the given nodes per region, and imports the root key."""
 
     def prepare(cluster):
         cluster.nodes = [node for region, size in zip(REGIONS, sizes) for node in cluster.nodes_of(region)[:size]]
         cluster.objects += objects
         cluster.run("key", "init", "--dir", cluster.certificates)
+        if encrypted:
+            key_file = sandbox.file("root.key", os.urandom(32).hex())
+            key_file.chmod(0o600)
+            cluster.tables = f'\n[encryption]\nkey_file = "{key_file}"\n'
         for node in cluster.nodes:
             # The status of the links requires a key.
             node.is_connected = node.is_ready

@@ -136,19 +136,21 @@ impl Export {
         })
     }
 
-    /// Adds the policies of a user and of the user's enabled groups.
+    /// Adds the policies of a user and of the user's groups.
     fn add_policies(&self, user: &str, translation: &mut Translation<'_>) {
-        let of_groups = self
-            .groups
-            .iter()
-            .filter(|(_, group)| group.status == "enabled")
-            .filter(|(_, group)| {
-                group
-                    .members
-                    .as_ref()
-                    .is_some_and(|members| members.contains(user))
-            })
-            .filter_map(|(name, _)| self.group_mappings.get(name));
+        let groups = self.groups.iter().filter(|(_, group)| {
+            group
+                .members
+                .as_ref()
+                .is_some_and(|members| members.contains(user))
+        });
+        if let Some((name, _)) = groups.clone().find(|(_, group)| group.status != "enabled") {
+            translation.warnings.insert(format!(
+                "MinIO denies all requests of the members of the disabled group {name}"
+            ));
+            return;
+        }
+        let of_groups = groups.filter_map(|(name, _)| self.group_mappings.get(name));
         let names = of_groups
             .chain(self.user_mappings.get(user))
             .flat_map(|mapping| mapping.policy.split(','));

@@ -162,11 +162,20 @@ impl<'a> Translation<'a> {
         }
         if self.attachment != Attachment::Bucket {
             let is_allow = statement["Effect"] == "Allow";
+            // MinIO treats these two actions as synonyms.
+            if excluded.is_empty() && permissions.contains(&Permission::GetObjectVersion) {
+                permissions.push(Permission::GetObject);
+            }
+            // MinIO lists the buckets on which a user has either action.
+            let reveals_bucket = permissions.contains(&Permission::ListBucket)
+                || permissions.contains(&Permission::GetBucketLocation);
+            if reveals_bucket && self.attachment != Attachment::MinioBucket {
+                permissions.push(Permission::ListAllMyBuckets);
+            }
             for &(base, versioned) in MINIO_IMPLIED {
-                let is_sufficient = matches!(base, Permission::GetObject | Permission::ListBucket);
                 if permissions.contains(&base) {
                     permissions.push(versioned);
-                } else if is_allow && !is_sufficient {
+                } else if is_allow && base != Permission::ListBucket {
                     permissions.retain(|permission| *permission != versioned);
                 }
             }

@@ -66,10 +66,12 @@ def run(sandbox, account, source, *arguments):
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": str(Path(__file__).resolve().parents[1] / "support"),
     }
+    # Some tests expect that file permissions apply.
+    wrapper = () if os.geteuid() else ("setpriv", "--bounding-set=-dac_override,-dac_read_search")
     log = sandbox.directory / "suite.log"
     with open(log, "w") as output:
         options = {"cwd": source, "env": environment, "stdout": output, "stderr": subprocess.STDOUT}
-        status = sandbox.spawn(sys.executable, *arguments, **options).wait()
+        status = sandbox.spawn(*wrapper, sys.executable, *arguments, **options).wait()
     return status, log.read_text(errors="replace")
 
 

@@ -14,7 +14,6 @@ use crate::problem::{Code, Problem};
 use crate::s3::S3Port;
 use crate::s3::protocol::errors;
 use crate::s3::request::hosts::Addressing;
-use crate::s3::request::hosts::Addressing;
 use crate::s3::security::guard;
 use crate::s3::security::signature::SignatureKind;
 use crate::state::ApiSettings;

@@ -215,16 +215,17 @@ def faults(sandbox):
     check(set(before) & set(node.contents()) == {before[1]}, "exactly the node certificate must be renewed")
     node.kill()
 
-    note("creating a cluster with a wrong clock")
-    node = Member(sandbox, "clock")
+    note("correcting the clock of a new cluster, and setting wrong clocks later")
 
     def clock(years_ahead):
         return {"LD_PRELOAD": libraries[0], "DATEFUDGE": str(-years_ahead * 365 * 86400)}
 
-    node.create(**clock(2))
-    for years_ahead in (0, -2, 5):
+    for created, restarted in ((2, 0), (-2, 0), (0, 5), (0, -2)):
+        node = Member(sandbox, f"clock{created}{restarted}")
+        node.create(**clock(created))
         before = node.files[1].read_text()
-        node.start(**clock(years_ahead))
+        node.start(**clock(restarted))
         check(node.files[1].read_text() != before, "the clock had no effect")
         node.call("GET", "/health/live")
+        node.kill()
     return "certificates survive a full disk, crashes and wrong clocks"

@@ -256,6 +256,9 @@ impl Node {
         }
         let network = rebind(cluster, &self.resources.options, &self.resources.supervisor).await?;
         let components = self.resources.assemble(cluster, network, access).await?;
+        if let Some(enroller) = &components.core.services().enroller {
+            enroller.shared.wait_for_reconnects().await;
+        }
         self.server.open(components.core.http_service());
         self.components = Some(components);
         self.servers

@@ -35,6 +35,8 @@ const REGION_TIMEOUT: Duration = Duration::from_millis(500);
 const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 /// Time for a third region to pull a new object's chunks from an origin that this node cannot reach.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for a peer to reload its configuration and reconnect.
+const RELOAD_MS: u64 = 3000;
 /// Time for this node to connect to a peer that is already sending rows. Exceeds the dial backoff.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -61,7 +63,9 @@ impl<'a> SearchRetry<'a> {
     fn limit(peers: &PeerRegions) -> Duration {
         if peers.links().any(|link| link.is_inbound_only()) {
             RECONNECT_TIMEOUT
-        } else if (1..peers.len()).contains(&peers.shipping().count()) {
+        } else if (1..peers.len()).contains(&peers.shipping().count())
+            || peers.has_recent_disconnect(RELOAD_MS)
+        {
             RELAY_TIMEOUT
         } else {
             Duration::ZERO

@@ -353,13 +353,18 @@ fn load(
     checked_node: Option<NodeId>,
 ) -> Result<Settings, ConfigError> {
     let mut settings = match &files.shared {
-        Some(store) => shared::load(store, &files.config, files.node, &files.overrides)?,
+        Some(store) => shared::load(store, &files.config, files.node, &files.overrides, peers)?,
         None => Settings::load(&files.config, Some(files.node), &files.overrides)?,
     };
     for (region, address) in peers {
-        settings
+        match settings
             .config
-            .override_peer_address(&files.region, region, address)?;
+            .override_peer_address(&files.region, region, address)
+        {
+            // `shared::load` has applied the addresses within the region.
+            Err(ConfigError::LocalRegion(_)) if files.shared.is_some() => {}
+            result => result?,
+        }
     }
     if let Some(node) = checked_node {
         check_encryption(&settings.config, node)?;

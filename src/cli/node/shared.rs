@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use atoll_core::config::{ConfigError, Setting, Settings};
-use atoll_core::model::ids::NodeId;
+use atoll_core::config::{ClusterConfig, ConfigError, HostPort, Setting, Settings};
+use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_net::certificates::CertificateDir;
 use atoll_services::join::SharedStore;
 use toml::Table;
@@ -72,6 +72,7 @@ pub(super) fn load(
     path: &Path,
     node: NodeId,
     overrides: &[Setting],
+    peers: &[(RegionId, HostPort)],
 ) -> Result<Settings, ConfigError> {
     let load_with = |is_included: fn(&Setting) -> bool| {
         let included: Vec<Setting> = overrides
@@ -89,6 +90,27 @@ pub(super) fn load(
         });
     }
     let mut settings = load_with(is_local)?;
+    let mut moved = store.moved_nodes();
+    moved.extend(
+        peers
+            .iter()
+            .filter_map(|(name, address)| Some((name.as_str().parse::<NodeId>().ok()?, address.to_string()))),
+    );
+    if !moved.is_empty()
+        && let Ok(mut file) = settings.text.parse::<Table>()
+    {
+        for (peer, value) in moved {
+            let setting = Setting {
+                key: "node.quic".to_owned(),
+                value,
+                source: String::new(),
+            };
+            // The node may have been removed.
+            let _ = setting.apply(&mut file, Some(peer));
+        }
+        settings.config =
+            ClusterConfig::parse("the configuration with new node addresses", &file.to_string())?;
+    }
     for entry in &mut settings.entries {
         if Path::new(&entry.source) == path {
             "cluster".clone_into(&mut entry.source);

@@ -336,6 +336,16 @@ impl PeerRegions {
         !peer.is_paused_at_either_end() && (is_undecided || (is_alive && has_changed))
     }
 
+    /// Returns whether a disconnected node has sent a message within the last `within_ms`. Such a
+    /// node may only be reloading.
+    pub fn has_recent_disconnect(&self, within_ms: u64) -> bool {
+        let now = self.clock.tick();
+        self.links().any(|link| {
+            let is_paused = link.is_paused() || link.is_paused_by_peer();
+            !is_paused && link.outbound().is_none() && link.is_reachable(now, within_ms)
+        })
+    }
+
     /// Returns whether a region has no responsive node.
     pub fn is_down(&self, peer: &PeerRegion) -> bool {
         !peer.links().iter().any(|link| self.is_responsive(link))

@@ -244,7 +244,7 @@ impl RegionTableParts {
             || list.linked().any(|region| !self.configured.contains_key(&region))
         {
             tracing::warn!(%node, %list, "the regions in regions.toml differ from the cluster's region list, \
-                 which takes precedence: update the file, or change the list with `atoll region`");
+                 which takes precedence: update the file if you maintain it, or change the list with `atoll region`");
         }
     }
 }

@@ -30,6 +30,8 @@ const SUBJECT: &str = "configuration";
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a node that has stopped responding is assumed to be reloading.
 const RELOAD_TIME: Duration = Duration::from_secs(8);
+/// Maximum time for which clients wait for the links after a reload.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A node's progress in applying the shared state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,11 +105,29 @@ impl SharedConfig {
         self.exchange_with_majority(deadline).await.map(drop)
     }
 
+    /// Waits briefly for the nodes that were reachable before a reload. Requests that were queued
+    /// during the reload may need those nodes.
+    pub async fn wait_for_reconnects(&self) {
+        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+        let is_incomplete = || {
+            let nodes = self.membership.other_nodes();
+            nodes.iter().any(|(id, connection)| {
+                connection.is_none() && self.presumed_state(id.node) == ApplyState::Reloading
+            })
+        };
+        let mut retrier = RetryPolicy::REQUEST.start();
+        while is_incomplete() && Instant::now() < deadline {
+            retrier.pause().await;
+        }
+    }
+
     /// Handles the request that `exchange` sends.
     pub async fn on_exchange(&self, from: PeerNode, offered: &[u8]) -> Result<Bytes, RequestError> {
         let (cipher, offered) = self.open(from.node, offered)?;
-        self.merge(serde_json::from_slice(&offered).map_err(|error| internal(&error))?)
-            .await?;
+        let (state, address): (SharedState, Option<String>) =
+            serde_json::from_slice(&offered).map_err(|error| internal(&error))?;
+        self.merge(state).await?;
+        self.store.set_moved(from.node, address);
         let response = to_json(&(self.store.state().for_node(from.node), self.local_state()));
         Ok(self.seal(cipher, from.node, &response))
     }
@@ -169,10 +189,24 @@ impl SharedConfig {
                 // Skip the revisions that no node has, for example after a forced eviction.
                 next.revision = next.revision.max(first_instance);
             }
-            match Box::pin(self.propose(&next, &list, deadline)).await? {
-                AgreementOutcome::Chosen(chosen) => {
-                    let chosen: Document =
-                        serde_json::from_slice(&chosen).map_err(|error| internal(&error))?;
+            let outcome = match Box::pin(self.propose(&next, &list, deadline)).await {
+                // A voter may have disconnected to apply the previous revision.
+                Err(RequestError::Unavailable {
+                    outcome_unknown: true,
+                    ..
+                }) if Instant::now() < deadline => {
+                    RetryPolicy::ADMIN.start().pause().await;
+                    continue;
+                }
+                outcome => outcome?,
+            };
+            match outcome {
+                AgreementOutcome::Chosen(sealed) => {
+                    let Some(chosen) = self.open_proposal(next.revision, &sealed) else {
+                        first_instance = next.revision.saturating_add(1);
+                        RetryPolicy::ADMIN.start().pause().await;
+                        continue;
+                    };
                     let is_proposal = chosen == next;
                     self.merge(chosen.into()).await?;
                     if is_proposal {
@@ -191,6 +225,15 @@ impl SharedConfig {
         ))
     }
 
+    fn open_proposal(&self, revision: u64, sealed: &[u8]) -> Option<Document> {
+        let context = proposal_context(revision);
+        let json = self
+            .ciphers()
+            .into_iter()
+            .find_map(|cipher| cipher.open(&context, sealed))?;
+        serde_json::from_slice(&json).ok()
+    }
+
     async fn propose(
         &self,
         next: &Document,
@@ -203,7 +246,8 @@ impl SharedConfig {
                 "region {region} is not active: nothing was changed; send the request to an active region"
             )));
         }
-        let value = to_json(next);
+        // Any node can propose a value, so only a value that is sealed with `auth.key` takes effect.
+        let value = self.ciphers()[0].seal(&proposal_context(next.revision), to_json(next).to_vec());
         if value.len() > limits::AGREEMENT_VALUE_BYTES_MAX {
             return Err(RequestError::Invalid(format!(
                 "the configuration and the invites would exceed {} bytes: shorten the configuration",
@@ -220,7 +264,7 @@ impl SharedConfig {
         let decided = self
             .membership
             .agreement
-            .decide(decision, value, executor, deadline)
+            .decide(decision, value.into(), executor, deadline)
             .await;
         decided.map_err(|error| outcome_unknown(&error.to_string()))
     }
@@ -258,7 +302,19 @@ impl SharedConfig {
     ) -> BTreeMap<PeerNode, ApplyState> {
         let mut targets = Vec::new();
         for (id, connection) in self.membership.other_nodes() {
-            let Some(connection) = connection else { continue };
+            // Nodes that still dial this node's previous address send it no heartbeats.
+            let one_way = || {
+                self.store.announced_address()?;
+                let raft = self
+                    .membership
+                    .raft
+                    .as_ref()
+                    .filter(|_| id.region == self.identity.region)?;
+                raft.client.connection(id.node).ok()
+            };
+            let Some(connection) = connection.or_else(one_way) else {
+                continue;
+            };
             self.store.last_seen.lock().insert(id.node, Instant::now());
             if is_selected(id) {
                 targets.push((id, connection));
@@ -278,7 +334,10 @@ impl SharedConfig {
         id: PeerNode,
         connection: &dyn Connection,
     ) -> Result<ApplyState, RequestError> {
-        let offered = to_json(&self.store.state().for_node(id.node));
+        let offered = to_json(&(
+            self.store.state().for_node(id.node),
+            self.store.announced_address(),
+        ));
         let mut response = Ok(Bytes::new());
         // During a rotation, the peer has only some of this node's versions of `auth.key`.
         for cipher in self.ciphers() {
@@ -326,7 +385,7 @@ impl SharedConfig {
 
     /// Returns this node's progress in applying the state that it has received.
     pub(super) fn local_state(&self) -> ApplyState {
-        let needs_reload = self.store.needs_reload.load(Ordering::SeqCst);
+        let needs_reload = self.store.changes.load(Ordering::SeqCst) > 0;
         let view = self.node_admin.configuration();
         if view.next.is_some() {
             ApplyState::Reloading
@@ -354,6 +413,10 @@ pub(super) fn to_json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value)
         .expect("all map keys are strings")
         .into()
+}
+
+fn proposal_context(revision: u64) -> Vec<u8> {
+    format!("revision {revision} of the shared configuration").into_bytes()
 }
 
 fn context(from: NodeId, to: NodeId) -> Vec<u8> {

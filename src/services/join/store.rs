@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
 use atoll_core::model::ids::NodeId;
@@ -65,8 +65,11 @@ pub struct SharedStore {
     first_text: Mutex<String>,
     /// The keys of this node's entry that were set at startup, until the cluster has them.
     pub(super) local_entry: Mutex<Option<toml::Table>>,
-    /// Whether files have changed since the last reload started.
-    pub(super) needs_reload: AtomicBool,
+    /// The QUIC addresses that other nodes have reported, but may not have published yet. A node can
+    /// need its new address to be in use before its region has the quorum to publish that address.
+    moved: Mutex<BTreeMap<NodeId, String>>,
+    /// Number of changes that no reload has read yet.
+    pub(super) changes: AtomicU64,
     /// Held by enrollments, which a reload would interrupt.
     pub(super) reload_gate: tokio::sync::RwLock<()>,
     /// The reason why the last received state was not stored.
@@ -93,7 +96,8 @@ impl SharedStore {
             writer: Mutex::default(),
             first_text: Mutex::default(),
             local_entry: Mutex::default(),
-            needs_reload: AtomicBool::default(),
+            moved: Mutex::default(),
+            changes: AtomicU64::default(),
             reload_gate: tokio::sync::RwLock::default(),
             merge_error: Mutex::default(),
             last_seen: Mutex::default(),
@@ -133,6 +137,32 @@ impl SharedStore {
     /// Requests that the cluster sets these keys in this node's entry.
     pub fn announce(&self, entry: toml::Table) {
         *self.local_entry.lock() = Some(entry);
+    }
+
+    /// Returns the QUIC addresses of other nodes that take precedence over the configuration.
+    pub fn moved_nodes(&self) -> BTreeMap<NodeId, String> {
+        self.moved.lock().clone()
+    }
+
+    pub(super) fn announced_address(&self) -> Option<String> {
+        Some(
+            self.local_entry
+                .lock()
+                .as_ref()?
+                .get("quic")?
+                .as_str()?
+                .to_owned(),
+        )
+    }
+
+    pub(super) fn set_moved(&self, node: NodeId, address: Option<String>) {
+        let previous = match address.clone() {
+            Some(address) => self.moved.lock().insert(node, address),
+            None => self.moved.lock().remove(&node),
+        };
+        if previous != address {
+            self.changes.fetch_add(1, Ordering::SeqCst);
+        }
     }
 
     pub(super) fn state(&self) -> Arc<SharedState> {
@@ -181,9 +211,11 @@ impl SharedStore {
             &serde_json::to_string(&next)?,
             PRIVATE,
         )?;
-        self.needs_reload
-            .fetch_or(has_new_text || next.secrets != current.secrets, Ordering::SeqCst);
+        let needs_reload = has_new_text || next.secrets != current.secrets;
         *self.state.lock() = Arc::new(next);
+        if needs_reload {
+            self.changes.fetch_add(1, Ordering::SeqCst);
+        }
         Ok(())
     }
 
@@ -202,13 +234,6 @@ impl SharedStore {
             tracing::warn!(moved_to = %copy.display(), "regions.toml differed from the cluster's configuration, which takes precedence: change settings with `atoll config set` or `atoll config apply`");
         }
         write(&self.config, text, PRIVATE)
-    }
-
-    /// Records that a reload has read the files of `loaded`, or newer files.
-    pub(super) fn on_reload(&self, loaded: &Arc<SharedState>) {
-        let _writer = self.writer.lock();
-        self.needs_reload
-            .store(!Arc::ptr_eq(loaded, &self.state()), Ordering::SeqCst);
     }
 
     /// Returns a state in which this node's secret files are the latest versions.

@@ -90,7 +90,7 @@ impl Worker for Synchronizer {
         let responses = shared.exchange(&|id| !self.confirmed.contains(&id)).await;
         self.confirmed.extend(responses.into_keys());
 
-        let is_due = store.needs_reload.load(Ordering::SeqCst)
+        let is_due = store.changes.load(Ordering::SeqCst) > 0
             || self.retry_at.is_some_and(|time| time <= Instant::now());
         if !is_due || !self.has_turn().await {
             return Ok(Next::Scheduled);
@@ -100,11 +100,11 @@ impl Worker for Synchronizer {
         if shared.local_state() == ApplyState::Reloading {
             return Ok(Next::Scheduled);
         }
-        let loaded = store.state();
+        let changes = store.changes.load(Ordering::SeqCst);
         let reloaded = shared
             .node_admin
             .reload_configuration(ReloadMode::KeepIncarnation);
-        store.on_reload(&loaded);
+        store.changes.fetch_sub(changes, Ordering::SeqCst);
         if let Err(error) = &reloaded
             && self.retry_at.is_none()
         {

@@ -134,7 +134,7 @@ class Machine:
 def found(machine, *options):
     machine.serve("--region", "us", "--partitions", 8, *options, **KEY).started()
     (machine.home.parent / "blob").write_bytes(os.urandom(3 * MIB))
-    machine.cli("object", "put", "files/before", "../blob")
+    machine.cli("object", "put", "../blob", "files/before")
 
 
 def check_data(members, **counters):
@@ -185,7 +185,7 @@ def join(sandbox):
     check("already used by node eu-1" in loser.output() and not list(loser.dir.iterdir()), loser.output())
     second, third = next(rival for rival in rivals if rival is not loser), loser
     third.serve(ATOLL_JOIN=first.invite("us"))
-    first.cli("object", "put", "files/during", "../blob")
+    first.cli("object", "put", "../blob", "files/during")
     for machine in second, third:
         machine.started().cli("object", "get", "files/before", "copy")
     first.has_members("us-1", "us-2", "eu-1")
@@ -196,6 +196,7 @@ def join(sandbox):
     note("restarts, settings and secrets")
     second.kill()
     second.cli("serve", second.dir, "--join", foreign, error="another cluster")
+    second.cli("serve", "unused", "--join", token, error="already used by node eu-1")
     second.serve("--join", token, "--set", "audit.keep_days=5").started().logs("ignoring an override")
     second.cli("config", "set", "audit.keep_days=12")
     check(third.setting("audit.keep_days") == ("12", "cluster"), "the change was not applied")
@@ -205,10 +206,21 @@ def join(sandbox):
     first.cli("config", "share-secrets")
     check(len({(machine.dir / "certs/auth.key").read_text() for machine in (first, second, third)}) == 1, "auth.key")
 
+    note("all machines get new addresses")
+    members = {"us-1": (first, 21), "eu-1": (second, 22), "us-2": (third, 23)}
+    for machine, number in members.values():
+        machine.kill()
+        machine.set_address(number)
+    for machine, number in members.values():
+        peers = [f"--peer={name}=10.9.0.{other}:7101" for name, (_, other) in members.items() if other != number]
+        machine.serve("--advertise", f"10.9.0.{number}", *peers)
+    published = lambda: all(f"10.9.0.{number}:" in first.run("config", "export").stdout for number in (21, 22, 23))
+    until("the addresses are published", published, 120, 1)
+    first.has_members(*members)
+
     note("removing the region and the node")
     first.cli("region", "decommission", "eu")
     second.wipe()
-    second.rejects(token, "already used by node eu-1")
     first.cli("node", "remove", "us-2", "--fewer-replicas", "--force")
     third.kill()
     first.has_members("us-1")

@@ -24,7 +24,11 @@ impl ConfigLocation {
             Some(path) if path.is_dir() => path.join(default),
             Some(path) => path.to_owned(),
             None if default.exists() => default,
-            None => LocalNode::find().map_or(default, |node| node.dir.config()),
+            None => LocalNode::find().map(|node| node.dir.config()).ok_or_else(|| {
+let advice = "there is no ./regions.toml and no running node: pass a configuration file or the \
+                     directory of a node with --config";
+CliError::Input(advice.to_owned())
+})?,
         };
         let state = NodeDirectory::new(&file.with_file_name(".")).state()?;
         Ok(Self {

@@ -15,7 +15,7 @@ use crate::client::credentials::login_file;
 use crate::endpoints::BaseUrl;
 
 /// The directory of the systemd service.
-const SYSTEM_DIRECTORY: &str = "/var/lib/atoll";
+pub(crate) const SYSTEM_DIRECTORY: &str = "/var/lib/atoll";
 
 /// A node on this machine.
 pub(crate) struct LocalNode {
@@ -39,11 +39,14 @@ impl LocalNode {
 
     /// Returns the node that `ATOLL_DIR` selects, which may be stopped.
     fn selected() -> Option<Self> {
-        let path = std::env::var_os("ATOLL_DIR").filter(|path| !path.is_empty())?;
-        Self::read(NodeDirectory::new(Path::new(&path)))
+        Self::read(NodeDirectory::new(&selected_directory()?))
     }
 
     fn running() -> Vec<Self> {
+        // A misspelled ATOLL_DIR must not give a command admin access to another node.
+        if selected_directory().is_some() && Self::selected().is_none() {
+            return Vec::new();
+        }
         let linked = links().into_iter().filter_map(|link| fs::read_link(link).ok());
         let dirs = linked
             .chain([PathBuf::from(SYSTEM_DIRECTORY)])
@@ -80,6 +83,13 @@ impl LocalNode {
             address == local || is_alias || (url.is_https() && *address == node.advertised)
         })
     }
+}
+
+/// Returns the value of `ATOLL_DIR`, unless it is empty.
+pub(super) fn selected_directory() -> Option<PathBuf> {
+    std::env::var_os("ATOLL_DIR")
+        .filter(|path| !path.is_empty())
+        .map(PathBuf::from)
 }
 
 /// Returns the address at which this machine reaches a listener.

@@ -3,11 +3,28 @@
 use atoll_core::config::Setting;
 use clap::Args;
 
-use crate::error::CliError;
+use crate::error::{CliError, note};
 
 /// Separates the parts of a key in a variable's name. A single underscore would be ambiguous, and
 /// would match the variables that Kubernetes defines for services, such as `ATOLL_DNS_PORT`.
 const SEPARATOR: &str = "__";
+
+/// The tables whose names are recognized in a variable that is missing the separator.
+const TABLES: [&str; 13] = [
+    "AUDIT",
+    "AUTH",
+    "BACKUP",
+    "CLOCK",
+    "ENCRYPTION",
+    "HEALTH",
+    "HTTP",
+    "HTTPS",
+    "OBJECTS",
+    "PROXY",
+    "PUBLIC_URL",
+    "REPLICATION",
+    "STORAGE",
+];
 
 /// The `--set` option.
 #[derive(Debug, Clone, Args)]
@@ -31,6 +48,21 @@ pub(crate) fn parse_assignment(text: &str) -> Result<Setting, &'static str> {
     })
 }
 
+fn warn_if_misspelled(variable: &str) {
+    if variable == "ATOLL_AUTH_KEY" || variable.contains("_PORT") || variable.contains("_SERVICE_") {
+        return;
+    }
+    if TABLES
+        .iter()
+        .any(|table| variable.starts_with(&format!("ATOLL_{table}_")))
+    {
+        note(&format!(
+            "warning: {variable} has no effect: separate the parts of a setting with two underscores, \
+             as in ATOLL_HTTP__DRAIN_MS"
+        ));
+    }
+}
+
 impl OverrideArgs {
     /// Returns the overrides in order of increasing precedence. Empty variables count as unset.
     pub(crate) fn collect(&self) -> Result<Vec<Setting>, CliError> {
@@ -41,6 +73,7 @@ impl OverrideArgs {
                 .strip_prefix("ATOLL_")
                 .filter(|path| path.contains(SEPARATOR))
             else {
+                warn_if_misspelled(&source);
                 continue;
             };
             let key = path.to_ascii_lowercase().replace(SEPARATOR, ".");

@@ -147,9 +147,6 @@ impl ServeArgs {
             .clone()
             .filter(|dir| !dir.is_empty())
             .map(PathBuf::from);
-        let default_dir = std::env::var_os("ATOLL_DIR")
-            .filter(|dir| !dir.is_empty())
-            .map(PathBuf::from);
         let usage = |message: &str| CliError::Usage(message.to_owned());
         if let (Some(data), Some(region), Some(node)) = (&self.data, self.setup.region, self.setup.node) {
             if !self.setup.addresses.is_empty() {
@@ -181,7 +178,7 @@ impl ServeArgs {
                 _lock: None,
             });
         }
-        let path = self.dir.clone().or(default_dir).ok_or_else(|| usage(
+        let path = self.dir.clone().or_else(local::selected_directory).ok_or_else(|| usage(
             "no directory was given: run `atoll serve DIR`, which creates a cluster if DIR is empty, or pass \
              --config, --region, --node and --data for a cluster that regions.toml describes",
         ))?;

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fmt::Display;
 use std::fs;
+use std::net::UdpSocket;
 use std::time::SystemTime;
 
 use atoll_auth::AuthKey;
@@ -90,6 +91,15 @@ impl SetupArgs {
         overrides: Vec<Setting>,
         clock: SystemClock,
     ) -> Result<NodeState, Box<dyn Error>> {
+        if let Some(Setting { key, .. }) = overrides
+            .iter()
+            .find(|setting| ["cluster", "partitions"].contains(&setting.key.as_str()))
+        {
+            return Err(CliError::Usage(format!(
+                "{key} cannot be overridden for one run: use --{key} at the first start"
+            ))
+            .into());
+        }
         let detected = detect_host();
         let joiner = self.token()?.map(|token| Joiner {
             token,
@@ -297,8 +307,19 @@ impl SetupArgs {
             write_private(&path, &text)?;
             tracing::info!(%node, "saved the new addresses of this node");
         }
-        let follows_machine = outdated.is_some() && self.addresses.advertise.is_none();
-        state.detected_host = follows_machine.then(|| detected.to_owned());
+        if self.addresses.advertise.is_some() {
+            state.detected_host = None;
+        } else if outdated.is_some() {
+            state.detected_host = Some(detected.to_owned());
+        } else if state.detected_host.as_deref() == Some(entry.quic.host())
+            && UdpSocket::bind((entry.quic.host(), 0)).is_err()
+        {
+            tracing::warn!(
+                advertised = entry.quic.host(),
+                detected,
+                "this machine no longer has its advertised address: restart the node with --advertise HOST"
+            );
+        }
         Ok(addresses)
     }
 }

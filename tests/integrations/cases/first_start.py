@@ -96,6 +96,7 @@ def defaults(machine):
     machine.s3(key).create_bucket(Bucket="photos")
     machine.s3(key).put_object(Bucket="photos", Key="a", Body=b"first")
     machine.cli("status")
+    machine.cli("audit", "verify")
     advertised, _ = machine.settings()["node.http"]
     check(status(f"https://{advertised}/v1/data", machine.dir / "certs/ca.pem") == 401, "anonymous access")
     if not advertised.startswith("127."):
@@ -141,6 +142,7 @@ def mistakes(machine):
     with socket.create_server(("", machine.s3_port)):
         machine.cli(*serve, error="--s3")
     machine.cli(*serve, "--access-key", "admin", error="ATOLL_SECRET_KEY")
+    machine.cli(*serve, "--set", "partitions=8", error="--partitions")
     machine.cli(*serve, "--region", "typo", "--set", "http.drian_ms=1", error="drain_ms")
     machine.start(*machine.ports, "--region", "eu")
     machine.kill()

@@ -19,7 +19,7 @@ pub(crate) struct CheckArgs {
     /// this machine]
     path: Option<PathBuf>,
     /// Same as PATH
-    #[arg(long, value_name = "FILE", conflicts_with = "path", hide = true)]
+    #[arg(long, value_name = "FILE", conflicts_with = "path")]
     config: Option<PathBuf>,
     /// The node whose settings are shown [default: the node of the directory]
     #[arg(long, value_name = "NODE")]

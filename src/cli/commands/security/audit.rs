@@ -11,6 +11,8 @@ use serde_json::json;
 use crate::client::credentials;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::node::directory::NodeDirectory;
+use crate::node::local::{LocalNode, SYSTEM_DIRECTORY};
 use crate::text;
 
 /// Subcommands of `audit`.
@@ -50,9 +52,27 @@ also detects a truncated log. Exits with code 1 if verification fails.")]
 /// Arguments that locate an audit log.
 #[derive(Debug, Args)]
 pub(crate) struct LogArgs {
-    /// Data directory of the node; the node may be running
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/atoll")]
-    data: PathBuf,
+    /// Directory of the node, which may be running [default: the node on this machine, or else
+    /// /var/lib/atoll]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+}
+
+impl LogArgs {
+    /// Returns the data directory, and `auth.key` if the node runs with `atoll serve DIR`.
+    fn locate(&self) -> (PathBuf, Option<PathBuf>) {
+        let local = || Some(LocalNode::find()?.dir.path().to_owned());
+        let path = self
+            .data
+            .clone()
+            .or_else(local)
+            .unwrap_or_else(|| SYSTEM_DIRECTORY.into());
+        let dir = NodeDirectory::new(&path);
+        match dir.state() {
+            Ok(Some(_)) => (dir.data(), Some(dir.auth_key())),
+            _ => (path, None),
+        }
+    }
 }
 
 /// Runs `audit`.
@@ -78,7 +98,8 @@ fn show(
     principal: Option<&str>,
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
-    for bytes in read_files(&log.data).map_err(|error| input_error(&error))? {
+    let (data, _) = log.locate();
+    for bytes in read_files(&data).map_err(|error| input_error(&error))? {
         let bytes = bytes.map_err(|error| input_error(&error))?;
         for text in String::from_utf8_lossy(&bytes).lines() {
             let Ok(line) = serde_json::from_str::<AuditLine>(text) else {
@@ -154,7 +175,9 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<CommandOutcome, C
         ));
         Vec::new()
     });
+    let (data, local_key) = log.locate();
     let auth_key = credentials::auth_key_file(&context.connection.options)
+        .or(local_key)
         .map(|path| credentials::load_auth_key(&path))
         .transpose()?;
     if auth_key.is_none() {
@@ -163,7 +186,7 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<CommandOutcome, C
              specify the file with --auth-key",
         );
     }
-    let report = verify(&log.data, auth_key.as_ref(), &heads).map_err(|error| input_error(&error))?;
+    let report = verify(&data, auth_key.as_ref(), &heads).map_err(|error| input_error(&error))?;
     let is_intact = report.findings.is_empty();
     let json = json!({
         "node": report.node, "lines": report.lines, "ok": is_intact,

@@ -96,6 +96,24 @@ def writes(old, new, node):
     same(read(new, "plain", "parts", PartNumber=2), read(old, "plain", "parts", PartNumber=2))
 
 
+def unusual_keys(old, new, node):
+    """MinIO does not list `a/b` while `a` is an object (minio/minio#21366), and rejects some names."""
+    for key in ("copied/file", "foo.bar", "foo/item"):
+        old.put_object(Bucket="odd", Key=key, Body=key)
+    atoll(node, "import", "repeat", "odd", "--prune")
+    for key in ("copied", "read/file", "read"):
+        old.put_object(Bucket="odd", Key=key, Body=key)
+    for key in ("a//b", "a/../b", "./a", "/read"):
+        same(read(new, "odd", key), 404)
+        new.put_object(Bucket="odd", Key=key, Body=key, IfNoneMatch="*")
+    same(read(new, "odd", "read/file"), b"read/file")
+    merged = [listing(new, "list_objects_v2", "odd", MaxKeys=size) for size in (1, 1000)]
+    same(*merged)
+    atoll(node, "import", "finish", "odd")
+    for key in ("copied/file", "read/file", "foo.bar", "foo/item", "a//b"):
+        same(read(new, "odd", key), key.encode())
+
+
 def locks(old, new, node):
     def put(key, **options):
         return {"Bucket": "vault", "Key": key, "VersionId": old.put_object(Bucket="vault", Key=key, **options)["VersionId"]}
@@ -146,11 +164,11 @@ def quota_and_policy(old, new, node):
 @case
 def import_semantics(sandbox):
     minio = Minio(sandbox)
-    for line in ("old/plain old/small", "--with-versioning old/tree old/aging", "--with-lock old/vault"):
+    for line in ("old/plain old/small old/odd", "--with-versioning old/tree old/aging", "--with-lock old/vault"):
         minio.mc("mb", *line.split())
     home, other = destination(sandbox, (1, 1), objects=", lifecycle_interval_ms = 1000, lifecycle_day_ms = 1000").nodes
     start(home, minio.url)
-    for step in (listings, writes, locks, lifecycle, quota_and_policy):
+    for step in (listings, writes, unusual_keys, locks, lifecycle, quota_and_policy):
         note(step.__name__)
         step(minio.s3, connect(other.s3_url, ROOT), other)
     mentions(start(home, other.s3_url, "plain", "--settings", "keep", status=1), "same bucket")

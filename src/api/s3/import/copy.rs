@@ -5,7 +5,7 @@ use std::sync::Arc;
 use atoll_client::admin::imports::ImportCounts;
 use atoll_core::model::ids::Key;
 use atoll_core::model::objects::bucket::{Bucket, Versioning};
-use atoll_core::model::objects::import::{ImportChange, ImportFlag};
+use atoll_core::model::objects::import::{ImportChange, ImportFlag, client_version_id};
 use atoll_core::model::objects::lock::{DAY, Lock};
 use atoll_core::model::objects::object::{NULL_VERSION, ObjectVersion};
 use atoll_core::model::objects::sse::{self, Encryption};
@@ -19,7 +19,7 @@ use crate::s3::import::download::{Download, Verifier, describe, part_sizes};
 use crate::s3::import::history::{History, Pending};
 use crate::s3::import::importer::{ImportError, Importer};
 use crate::s3::import::scan::history_of;
-use crate::s3::import::source::{SourceAttributes, SourceVersion};
+use crate::s3::import::source::{SourceAttributes, SourceError, SourceVersion};
 use crate::s3::objects::encryption::Protection;
 
 /// One version of a key, and the counts of the changes to it.
@@ -213,6 +213,22 @@ pub(super) async fn prune(importer: &Importer, history: &History) -> Result<Impo
     // A version also appears obsolete if it was written and copied just after the source was listed.
     let mut confirmed = history_of(importer, &history.name).await?.obsolete;
     confirmed.retain(|summary| history.obsolete.contains(summary));
+    // A source can omit a key from its listings, so each deletion needs direct evidence.
+    for summary in &confirmed {
+        let version = SourceVersion {
+            key: history.name.clone(),
+            id: client_version_id(&summary.id),
+            modified: summary.version.hlc.wall(),
+            is_delete_marker: summary.is_delete_marker,
+            size: summary.size,
+            etag: summary.etag.clone(),
+        };
+        match importer.source.head(&version).await {
+            Ok(_) => return Ok(counts),
+            Err(SourceError::Changed) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
     // Oldest first, so that no older version becomes current.
     while let Some(summary) = confirmed.pop() {
         let hlc = summary.version.hlc;

@@ -61,6 +61,8 @@ pub(super) struct History {
     pub(super) entries: Vec<Entry>,
     /// The imported versions that the source no longer has, if the import prunes them.
     pub(super) obsolete: Vec<ObjectSummary>,
+    /// Whether the source serves the key but omits it from listings, so that no pass finds it.
+    pub(super) is_unlisted: bool,
     /// Number of versions in the source.
     pub(super) source_versions: u64,
     /// Number of the source's versions that were overwritten, deleted or erased in Atoll.

@@ -130,20 +130,21 @@ impl ReadThrough {
         id: Option<&SubKey>,
     ) -> Result<Option<ObjectView>, ImportError> {
         for _ in 0..ATTEMPTS_MAX {
-            let Some(entry) = self.entry(key, id).await? else {
+            let history = history_of(&self.importer, key.as_str()).await?;
+            let Some(entry) = history.find(id.map(client_version_id).as_deref()).cloned() else {
                 return Ok(None);
             };
+            if history.is_unlisted && matches!(entry.presence, Presence::Pending(_)) {
+                tracing::warn!(bucket = %self.importer.bucket, %key, "the source does not list this object; objects with the same prefix are imported only if they are read");
+                let admission = self.importer.api.admitter.admit_unlimited()?;
+                Box::pin(self.fetch(key, id, &admission)).await?;
+            }
             match self.view(key, entry).await {
                 Err(ImportError::Outdated | ImportError::Source(SourceError::Changed)) => {}
                 result => return result.map(Some),
             }
         }
         Err(ImportError::Outdated)
-    }
-
-    async fn entry(&self, key: &Key, id: Option<&SubKey>) -> Result<Option<Entry>, ImportError> {
-        let history = history_of(&self.importer, key.as_str()).await?;
-        Ok(history.find(id.map(client_version_id).as_deref()).cloned())
     }
 
     async fn view(&self, key: &Key, entry: Entry) -> Result<ObjectView, ImportError> {
@@ -295,8 +296,9 @@ impl ReadThrough {
         id: &'a SubKey,
     ) -> BoxFuture<'a, Result<Option<(SubKey, bool)>, RequestError>> {
         Box::pin(async move {
-            let entry = self.entry(key, Some(id)).await?;
-            Ok(entry.map(|entry| (entry.summary.id, entry.summary.is_delete_marker)))
+            let history = history_of(&self.importer, key.as_str()).await?;
+            let entry = history.find(Some(id.as_str()));
+            Ok(entry.map(|entry| (entry.summary.id.clone(), entry.summary.is_delete_marker)))
         })
     }
 }

@@ -42,12 +42,31 @@ pub(super) async fn history_of(importer: &Importer, name: &str) -> Result<Histor
         delimiter: "/",
         limit: PROBE_ENTRIES,
     };
-    let mut histories = scan.range_after(None).await?.histories.into_iter();
-    let history = histories.find(|history| history.name == name);
-    Ok(history.unwrap_or_else(|| History {
+    let mut names = Names::new();
+    let mut end = scan.list_source(None, &mut names).await?;
+    let mut is_unlisted = false;
+    if !names.contains_key(name)
+        && let Some(version) = importer.source.find_unlisted(name).await?
+    {
+        // A key that has just been created is listed now, with its exact modification time.
+        names.clear();
+        end = scan.list_source(None, &mut names).await?;
+        is_unlisted = !names.contains_key(name);
+        names.entry(name.to_owned()).or_insert_with(|| Listed {
+            source: vec![version],
+            ..Listed::default()
+        });
+    }
+    let mut histories = Box::pin(scan.merge_local(None, names, end))
+        .await?
+        .histories
+        .into_iter();
+    let history = histories.find(|history| history.name == name).unwrap_or_default();
+    Ok(History {
         name: name.to_owned(),
-        ..History::default()
-    }))
+        is_unlisted,
+        ..history
+    })
 }
 
 impl Scan<'_> {
@@ -58,32 +77,43 @@ impl Scan<'_> {
     ) -> BoxFuture<'a, Result<ScannedRange, ImportError>> {
         Box::pin(async move {
             let mut names = Names::new();
-            // Exclusions are read last, so they cover each version that was deleted during the scan.
-            let ends = [
-                self.list_source(after, &mut names).await?,
-                self.list_local(ObjectListingKind::Versions, after, &mut names)
-                    .await?,
-                self.list_local(ObjectListingKind::Uploads, after, &mut names)
-                    .await?,
-            ];
-            let end = ends.into_iter().flatten().min();
-            names.retain(|name, _| end.as_ref().is_none_or(|end| name <= end));
-            let erasures = self.importer.erasures().await?;
-            let mut histories = Vec::with_capacity(names.len());
-            for (name, mut listed) in names {
-                for version in &listed.source {
-                    if erasures.covers(&name, version.modified) {
-                        listed.excluded.insert(version.id.clone());
-                    }
-                }
-                let mut history = History::merge(name, listed)?;
-                if self.importer.import.prunes {
-                    history.hide_extra();
-                }
-                histories.push(history);
-            }
-            Ok(ScannedRange { histories, end })
+            let end = self.list_source(after, &mut names).await?;
+            self.merge_local(after, names, end).await
         })
+    }
+
+    /// Merges the result of [`Self::list_source`] with the state in Atoll.
+    async fn merge_local(
+        &self,
+        after: Option<&str>,
+        mut names: Names,
+        source_end: Option<String>,
+    ) -> Result<ScannedRange, ImportError> {
+        // Exclusions are read last, so they cover each version that was deleted during the scan.
+        let ends = [
+            source_end,
+            self.list_local(ObjectListingKind::Versions, after, &mut names)
+                .await?,
+            self.list_local(ObjectListingKind::Uploads, after, &mut names)
+                .await?,
+        ];
+        let end = ends.into_iter().flatten().min();
+        names.retain(|name, _| end.as_ref().is_none_or(|end| name <= end));
+        let erasures = self.importer.erasures().await?;
+        let mut histories = Vec::with_capacity(names.len());
+        for (name, mut listed) in names {
+            for version in &listed.source {
+                if erasures.covers(&name, version.modified) {
+                    listed.excluded.insert(version.id.clone());
+                }
+            }
+            let mut history = History::merge(name, listed)?;
+            if self.importer.import.prunes {
+                history.hide_extra();
+            }
+            histories.push(history);
+        }
+        Ok(ScannedRange { histories, end })
     }
 
     /// Lists the source until at least one name is complete. Returns the last complete name, or `None`

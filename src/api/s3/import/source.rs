@@ -87,6 +87,12 @@ pub trait Source: Send + Sync {
     /// Lists versions. A store without versioning returns its objects as `null` versions.
     fn list<'a>(&'a self, listing: &'a SourceListing) -> SourceFuture<'a, SourcePage>;
 
+    /// Returns the current version of a key that listings omit. MinIO does not list `a/b` while `a` is
+    /// an object, but still serves it.
+    fn find_unlisted<'a>(&'a self, _key: &'a str) -> SourceFuture<'a, Option<SourceVersion>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     /// Reads the attributes of a version.
     fn head<'a>(&'a self, version: &'a SourceVersion) -> SourceFuture<'a, SourceAttributes>;
 

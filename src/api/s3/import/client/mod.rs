@@ -11,15 +11,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use atoll_client::admin::imports::ImportSource;
 use atoll_client::node::RequestPath;
+use atoll_core::model::objects::object::NULL_VERSION;
+use atoll_core::model::time::WallTime;
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response, StatusCode};
+use s3s::dto::{Timestamp, TimestampFormat};
 use tokio::sync::OnceCell;
 
 use crate::s3::import::source::{
     Source, SourceAttributes, SourceBody, SourceError, SourceFuture, SourceListing, SourcePage, SourceVersion,
 };
 use crate::s3::objects::lock;
-use crate::s3::protocol::headers::header_text;
+use crate::s3::protocol::headers::{format_time, header_text};
 use xml::invalid;
 
 pub use store::RemoteStore;
@@ -79,6 +82,16 @@ impl RemoteBucket {
             };
             match self.store.send(Method::GET, &path, &[]).await? {
                 Ok(response) => break response,
+                // MinIO cannot store keys such as `a//b`, and rejects them as a prefix.
+                Err(rejection)
+                    if matches!(
+                        rejection.code.as_str(),
+                        "XMinioInvalidObjectName" | "XMinioInvalidResourceName"
+                    ) && !request.prefix.is_empty()
+                        && key.is_none() =>
+                {
+                    return Ok(SourcePage::default());
+                }
                 // MinIO also returns 501 for some markers, which must not hide its versions.
                 Err(rejection)
                     if has_versions
@@ -173,6 +186,24 @@ impl RemoteBucket {
     }
 }
 
+fn version_from_headers(key: &str, headers: &HeaderMap) -> Option<SourceVersion> {
+    let modified =
+        Timestamp::parse(TimestampFormat::HttpDate, header_text(headers, "last-modified")?).ok()?;
+    let seconds: u64 = format_time(&modified, TimestampFormat::EpochSeconds)?
+        .parse()
+        .ok()?;
+    Some(SourceVersion {
+        key: key.to_owned(),
+        id: header_text(headers, "x-amz-version-id")
+            .unwrap_or(NULL_VERSION)
+            .to_owned(),
+        modified: WallTime::from_millis(seconds * 1000),
+        is_delete_marker: false,
+        size: header_text(headers, "content-length")?.parse().ok()?,
+        etag: header_text(headers, "etag")?.trim_matches('"').to_owned(),
+    })
+}
+
 fn parse_tags(document: &str) -> Result<Vec<(String, String)>, SourceError> {
     let set = Element::root(document)?
         .find("TagSet")
@@ -185,6 +216,25 @@ fn parse_tags(document: &str) -> Result<Vec<(String, String)>, SourceError> {
 impl Source for RemoteBucket {
     fn list<'a>(&'a self, listing: &'a SourceListing) -> SourceFuture<'a, SourcePage> {
         Box::pin(self.page(listing))
+    }
+
+    fn find_unlisted<'a>(&'a self, key: &'a str) -> SourceFuture<'a, Option<SourceVersion>> {
+        Box::pin(async move {
+            // MinIO ignores a leading slash, and would return another object.
+            if !key.contains('/') || key.starts_with('/') {
+                return Ok(None);
+            }
+            let path = RequestPath::for_object(&self.store.settings.bucket, key);
+            match self.store.send(Method::HEAD, &path, &[]).await? {
+                Ok(response) if store::is_from_minio(response.headers()) => {
+                    Ok(version_from_headers(key, response.headers()))
+                }
+                Err(rejection) if !matches!(rejection.status.as_u16(), 400 | 404 | 405) => {
+                    Err(self.store.explain(&rejection, "read the object"))
+                }
+                _ => Ok(None),
+            }
+        })
     }
 
     fn head<'a>(&'a self, version: &'a SourceVersion) -> SourceFuture<'a, SourceAttributes> {

@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use std::time::SystemTime;
 
 use atoll_auth::AuthKey;
-use atoll_core::config::{Api, ClusterConfig, PublicUrl, Setting, Settings};
+use atoll_core::config::{ClusterConfig, Setting, Settings};
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use atoll_net::certificates::{CertificateDir, NodeName, OnlineCa, ensure_certificates};
 use atoll_runtime::env::{Entropy as _, SystemClock, SystemEntropy};
@@ -55,26 +55,6 @@ pub(super) struct SetupArgs {
     /// When the HTTPS ports of a node in DIR also accept plain HTTP [default: loopback]
     #[arg(long, value_name = "WHEN", env = "ATOLL_PLAIN_HTTP", value_parser = ["never", "loopback", "always"])]
     plain_http: Option<String>,
-}
-
-/// Returns the certificate names for the public URLs and the websites.
-fn public_hosts(config: &ClusterConfig) -> Vec<String> {
-    let endpoints = config
-        .all_public_urls(Api::Http)
-        .chain(config.all_public_urls(Api::S3));
-    let mut hosts: Vec<String> = endpoints.map(|url| url.host().replace(['[', ']'], "")).collect();
-    let bases = config
-        .all_public_urls(Api::S3)
-        .chain(config.all_public_urls(Api::Website));
-    let is_domain = |host: &&str| host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
-    hosts.extend(
-        bases
-            .map(PublicUrl::host)
-            .filter(is_domain)
-            .map(|host| format!("*.{host}")),
-    );
-    hosts.extend(config.website_domains.keys().cloned());
-    hosts
 }
 
 impl SetupArgs {
@@ -145,7 +125,7 @@ impl SetupArgs {
         ensure_certificates(
             &CertificateDir::new(dir.certs()),
             name,
-            &[addresses.hosts(), public_hosts(&config)].concat(),
+            &addresses.hosts(),
             SystemTime::now(),
         )?;
         dir.save(&state)?;

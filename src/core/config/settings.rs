@@ -93,7 +93,7 @@ impl Setting {
     pub fn apply(&self, file: &mut Table, node: Option<NodeId>) -> Result<(), &'static str> {
         const NO_NODE: &str = "the local node is not in the configuration: check --node";
         const NO_TABLE: &str = "only a table has fields: set the whole value instead";
-        let path: Vec<&str> = self.key.split('.').collect();
+        let path = split_key(&self.key);
         let (mut table, path) = match path.as_slice() {
             ["node", rest @ ..] => (local_node(file, node).ok_or(NO_NODE)?, rest),
             ["region", rest @ ..] => (local_region(file, node).ok_or(NO_NODE)?, rest),
@@ -119,7 +119,7 @@ impl Setting {
 
     /// Deletes a key from a parsed configuration file, and returns its value if it was set.
     pub fn remove(key: &str, file: &mut Table, node: Option<NodeId>) -> Option<Value> {
-        let path: Vec<&str> = key.split('.').collect();
+        let path = split_key(key);
         let (mut table, path) = match path.as_slice() {
             ["node", rest @ ..] => (local_node(file, node)?, rest),
             ["region", rest @ ..] => (local_region(file, node)?, rest),
@@ -138,6 +138,14 @@ impl Setting {
             table = table.get_mut(*parent)?.as_table_mut()?;
         }
         table.remove(*field)
+    }
+}
+
+/// Splits a key at its dots, except for those within the name of a website.
+fn split_key(key: &str) -> Vec<&str> {
+    match key.split_once('.') {
+        Some((table @ "website_domains", domain)) => vec![table, domain.trim_matches('"')],
+        _ => key.split('.').collect(),
     }
 }
 

@@ -356,7 +356,7 @@ def placements(sandbox):
     for name, params, expected in (
         ("buckets", {}, re.compile(r"scans\s*eu")),
         ("records", {}, re.compile(r"patients\s*eu")),
-        ("overview", {}, re.compile(r"Converged.*Failure tolerance1 region.*7 B in 1 bucket")),
+        ("overview", {}, re.compile(r"Converged.*Failure tolerance1 region.*Objects1.* in 1 bucket")),
         ("conflicts", {"placement": "eu"}, "No conflicts"),
         ("jobs", {"placement": "eu", "tab": "backups"}, "No backups"),
         ("placements", {}, "2 namespaces"),

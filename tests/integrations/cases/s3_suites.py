@@ -39,15 +39,15 @@ S3FS_EXCEPTIONS = {
 )
 S3TRANSFER_EXCEPTIONS = {}
 # Tests that are excluded by number, because the suite stops at its first failure.
-S3CMD_EXCEPTIONS = {}
+S3CMD_EXCEPTIONS = dict.fromkeys((110, 111, 113, 114), "Requester Pays is not supported")
 
 
 def start(sandbox):
-    """Starts a node with ACLs and encryption, which the suites use. Returns an admin account."""
+    """Starts a node with the ACLs, encryption and domain that the suites use. Returns an admin."""
 
     def prepare(cluster):
         require_keys(cluster)
-        cluster.objects += ", acls = true"
+        cluster.objects += ', acls = true, domain = "localhost"'
         (cluster.certificates / "root.key").write_text(secrets.token_hex(32))
 
     cluster = sandbox.cluster("suite", '\n[encryption]\nkey_file = "root.key"\n', partitions=2, prepare=prepare)
@@ -65,6 +65,7 @@ def run(sandbox, account, source, *arguments):
         "LC_ALL": "C.UTF-8",
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": str(Path(__file__).resolve().parents[1] / "support"),
+        "TAR_OPTIONS": "--no-same-owner",
     }
     # Some tests expect that file permissions apply.
     wrapper = () if os.geteuid() else ("setpriv", "--bounding-set=-dac_override,-dac_read_search")
@@ -117,7 +118,7 @@ def s3cmd_suite(sandbox):
             raise Skipped(f"cannot clone s3cmd: put a checkout of {tag} in {repository}") from None
     command("git", "clone", f"--branch={tag}", repository, source)
     account = start(sandbox)
-    host = account.url.removeprefix("http://")
+    host = account.url.replace("http://127.0.0.1", "localhost")
     endpoint = f"host_base = {host}\nhost_bucket = {host}\nuse_https = False\n"
     sandbox.file(".s3cfg", f"[default]\n{endpoint}access_key = {account.id}\nsecret_key = {account.secret}\n")
     excluded = [f"-{number}" for number in S3CMD_EXCEPTIONS]

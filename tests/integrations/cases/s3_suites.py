@@ -39,7 +39,10 @@ S3FS_EXCEPTIONS = {
 )
 S3TRANSFER_EXCEPTIONS = {}
 # Tests that are excluded by number, because the suite stops at its first failure.
-S3CMD_EXCEPTIONS = dict.fromkeys((110, 111, 113, 114), "Requester Pays is not supported")
+S3CMD_EXCEPTIONS = {
+    **dict.fromkeys((54, 58, 86), "compares a header name case-sensitively; Atoll uses lowercase"),
+    **dict.fromkeys((110, 111, 113, 114), "Requester Pays is not supported"),
+}
 
 
 def start(sandbox):

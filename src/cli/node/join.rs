@@ -73,7 +73,8 @@ impl Joiner<'_> {
         dir.remove_generated_files()?;
         match self.enroll(&addresses, None).await {
             Ok(identity) => {
-                let state = NodeState::from(identity);
+                let mut state = NodeState::from(identity);
+                state.detected_host = Some(routed.as_deref().unwrap_or(detected).to_owned());
                 dir.save(&state)?;
                 Ok(state)
             }

@@ -284,5 +284,6 @@ fn client_hosts(cluster: &ClusterConfig, options: &NodeOptions) -> Result<Vec<St
         }
         hosts.push(domain);
     }
+    hosts.extend(cluster.website_domains.keys().cloned());
     Ok(hosts)
 }

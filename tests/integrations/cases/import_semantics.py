@@ -122,7 +122,8 @@ def locks(old, new, node):
     atoll(node, "import", "repeat", "vault")
     old.put_object_legal_hold(**late, LegalHold={"Status": "ON"})
     held, released = (put(key, ObjectLockLegalHoldStatus="ON") for key in ("held", "released"))
-    same([outcome(new.delete_object, **version) for version in (held, late)], [403, 403])
+    forged = held | {"VersionId": f"i{0:016}.{held['VersionId']}"}
+    same([outcome(new.delete_object, **version) for version in (forged, held, late)], [403] * 3)
     new.put_object_legal_hold(**released, LegalHold={"Status": "OFF"})
     atoll(node, "import", "finish", "vault")
     same(new.delete_object(**released)["VersionId"], released["VersionId"])
@@ -172,4 +173,5 @@ def import_semantics(sandbox):
         note(step.__name__)
         step(minio.s3, connect(other.s3_url, ROOT), other)
     mentions(start(home, other.s3_url, "plain", "--settings", "keep", status=1), "same bucket")
+    mentions(start(home, other.s3_url, "small", "--settings", "keep", status=1), "Invalid")
     return "a second region read, listed, updated and deleted objects that had not arrived"

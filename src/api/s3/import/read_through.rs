@@ -28,7 +28,7 @@ use crate::s3::import::history::{Entry, Presence};
 use crate::s3::import::importer::{ImportError, Importer};
 use crate::s3::import::listing::merged_page;
 use crate::s3::import::scan::history_of;
-use crate::s3::import::source::{SourceAttributes, SourceError, SourceVersion};
+use crate::s3::import::source::{IMPORT_HEADER, SourceAttributes, SourceError, SourceVersion};
 use crate::s3::request::call::{Call, OpenBucket};
 use crate::s3::security::guard;
 
@@ -70,6 +70,11 @@ impl ReadThrough {
         let Some(import) = settings.import() else {
             return Ok(None);
         };
+        if call.head.headers.contains_key(IMPORT_HEADER) {
+            return Err(RequestError::Invalid(
+                "a bucket that is being imported cannot be the source of an import".to_owned(),
+            ));
+        }
         let has_parameter = |name| guard::parameter(&call.head, name).is_some();
         let needs_parts = if call.head.method.is_safe() {
             has_parameter("partNumber") || has_parameter("attributes")

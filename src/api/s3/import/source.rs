@@ -11,6 +11,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
+/// Header that marks the listings of an import. A bucket that has a source itself rejects them, which
+/// ends the loop if the source's DNS name is moved to this cluster.
+pub(super) const IMPORT_HEADER: &str = "atoll-import";
+
 /// A failed request to the source. Messages never contain credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {

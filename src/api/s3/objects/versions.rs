@@ -2,8 +2,8 @@
 
 use atoll_core::model::ids::{Key, SubKey};
 use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
-use atoll_core::model::objects::import::{client_version_id, imported_id, is_importable};
-use atoll_core::model::objects::object::parse_version_id;
+use atoll_core::model::objects::import::{client_version_id, imported_id};
+use atoll_core::model::objects::object::{NULL_VERSION, parse_version_id};
 use atoll_core::model::results::ObjectView;
 use atoll_core::model::time::Hlc;
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -42,7 +42,9 @@ pub(super) async fn locate(
     key: &Key,
     id: &SubKey,
 ) -> Result<(SubKey, bool), S3Error> {
-    if is_importable(id) {
+    // A sub-key with a forged position would exclude a version without checking its lock.
+    let id = &SubKey::new(&client_version_id(id)).map_err(|_| invalid_version_id())?;
+    if id.as_str() == NULL_VERSION {
         return Ok((id.clone(), false));
     }
     let query = ObjectQuery::Version {

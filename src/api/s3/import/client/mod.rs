@@ -19,7 +19,8 @@ use s3s::dto::{Timestamp, TimestampFormat};
 use tokio::sync::OnceCell;
 
 use crate::s3::import::source::{
-    Source, SourceAttributes, SourceBody, SourceError, SourceFuture, SourceListing, SourcePage, SourceVersion,
+    IMPORT_HEADER, Source, SourceAttributes, SourceBody, SourceError, SourceFuture, SourceListing,
+    SourcePage, SourceVersion,
 };
 use crate::s3::objects::lock;
 use crate::s3::protocol::headers::{format_time, header_text};
@@ -80,7 +81,11 @@ impl RemoteBucket {
                     .query_optional("start-after", key)
                     .query_optional("continuation-token", token)
             };
-            match self.store.send(Method::GET, &path, &[]).await? {
+            match self
+                .store
+                .send(Method::GET, &path, &[(IMPORT_HEADER, "true")])
+                .await?
+            {
                 Ok(response) => break response,
                 // MinIO cannot store keys such as `a//b`, and rejects them as a prefix.
                 Err(rejection)

@@ -150,7 +150,9 @@ impl Scan<'_> {
                 }
             }
             for prefix in page.common_prefixes {
-                if Some(prefix.as_str()) != after {
+                let follows =
+                    |after: &str| prefix != after && (prefix.as_str() > after || after.starts_with(&prefix));
+                if after.is_none_or(follows) {
                     names.entry(prefix).or_default();
                 }
             }

@@ -88,7 +88,8 @@ pub struct SourceAttributes {
 /// A bucket in another S3 store. Implementations time out stalled requests and bodies, and callers
 /// retry. A request for a version returns [`SourceError::Changed`] unless its ID and ETag match.
 pub trait Source: Send + Sync {
-    /// Lists versions. A store without versioning returns its objects as `null` versions.
+    /// Lists versions. A store without versioning returns its objects as `null` versions. The page
+    /// may start before a marker that has no version.
     fn list<'a>(&'a self, listing: &'a SourceListing) -> SourceFuture<'a, SourcePage>;
 
     /// Returns the current version of a key that listings omit. MinIO does not list `a/b` while `a` is

@@ -58,7 +58,7 @@ impl RemoteBucket {
 
     async fn page(&self, request: &SourceListing) -> Result<SourcePage, SourceError> {
         let bucket = &self.store.settings.bucket;
-        let key = request.after.as_ref().map(|marker| marker.key.as_str());
+        let mut key = request.after.as_ref().map(|marker| marker.key.as_str());
         let version = request
             .after
             .as_ref()
@@ -87,15 +87,19 @@ impl RemoteBucket {
                 .await?
             {
                 Ok(response) => break response,
-                // MinIO cannot store keys such as `a//b`, and rejects them as a prefix.
+                // MinIO cannot store keys such as `a//b`, and rejects them as a marker or prefix.
                 Err(rejection)
                     if matches!(
                         rejection.code.as_str(),
                         "XMinioInvalidObjectName" | "XMinioInvalidResourceName"
-                    ) && !request.prefix.is_empty()
-                        && key.is_none() =>
+                    ) && version.is_none()
+                        && (key.is_some() || !request.prefix.is_empty()) =>
                 {
-                    return Ok(SourcePage::default());
+                    let Some(marker) = key else {
+                        return Ok(SourcePage::default());
+                    };
+                    let parent = marker.rsplit_once('/').map(|(parent, _)| parent);
+                    key = parent.filter(|parent| parent.starts_with(&request.prefix));
                 }
                 // MinIO also returns 501 for some markers, which must not hide its versions.
                 Err(rejection)

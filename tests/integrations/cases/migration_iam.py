@@ -113,7 +113,8 @@ def other_interfaces(sandbox, node):
         check("returned 403" in str(result), f"{account}: {method} {path}: {result}")
 
     console = Console(sandbox, f"{node.url}/console/")
-    console.page.locator("input[name=key]").fill(token)
+    console.page.locator("input[name=id]").fill(key[0])
+    console.page.locator("input[name=secret]").fill(SECRET)
     console.page.keyboard.press("Enter")
     console.click("Access", role="link")
     expect(console.page.get_by_role("row").filter(has_text="orphan")).to_contain_text("Disabled")

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use atoll_client::admin::keys::{AccessRole, KeySettings, NewKey};
 use atoll_core::model::ids::Tenant;
@@ -14,7 +13,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::policy::{Attachment, Translation};
-use super::zip;
+use super::{with_retries, zip};
 use crate::client::ClientError;
 use crate::client_command::Context;
 use crate::commands::security::key::wait_for_regions;
@@ -270,14 +269,16 @@ pub(super) async fn run(args: &IamArgs, context: &mut Context) -> Result<Command
         match export.translate(id, account, args, &mut report) {
             Err(reason) => report.error = Some(reason),
             Ok(_) if args.dry_run => report.result = "translated".to_owned(),
-            Ok(key) => loop {
+            Ok(key) => {
                 let settings = KeySettings {
                     name: default_name(id),
                     role: &AccessRole::from(report.role.unwrap_or_default()),
                     tenant: args.tenant.as_ref().map(Tenant::as_str),
                     namespaces: &[],
                 };
-                match client.import_access_key(&settings, &key).await {
+                let result =
+                    with_retries(async || Ok(client.import_access_key(&settings, &key).await?)).await;
+                match result {
                     Ok((_, changed)) => {
                         report.result = changed
                             .effect
@@ -285,20 +286,15 @@ pub(super) async fn run(args: &IamArgs, context: &mut Context) -> Result<Command
                             .map(ToString::to_string)
                             .unwrap_or_default();
                         last_change = Some(changed);
-                        break;
                     }
-                    Err(error) if error.is_rate_limited() => {
-                        tokio::time::sleep(error.retry_after().unwrap_or(Duration::from_secs(1))).await
-                    }
-                    Err(ClientError::Rejected { problem, .. })
+                    Err(CliError::Client(ClientError::Rejected { problem, .. }))
                         if matches!(problem.status, 400 | 409 | 413) =>
                     {
                         report.error = Some(problem.to_string());
-                        break;
                     }
-                    Err(error) => return Err(error.into()),
+                    Err(error) => return Err(error),
                 }
-            },
+            }
         }
         for warning in &report.warnings {
             note(&text::escape(&format!("warning: {id}: {warning}")));

@@ -16,7 +16,8 @@ use serde_json::json;
 use crate::client::{Client, ClientError};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::text;
+use crate::retry::RequestRetries;
+use crate::{limits, text};
 use report::{Report, WaitArgs};
 
 /// Timeout of one request. Starting an import waits for the source and for all regions.
@@ -107,6 +108,28 @@ impl Selection {
     }
 }
 
+/// Repeats an idempotent step after transient failures of the cluster and after rate limiting.
+async fn with_retries<T>(step: impl AsyncFn() -> Result<T, CliError>) -> Result<T, CliError> {
+    let mut retries = RequestRetries::new(limits::RETRIES_DEFAULT).tolerate_rate_limit();
+    loop {
+        let error = match step().await {
+            Err(CliError::Client(error)) => error,
+            result => return result,
+        };
+        let Some(delay) = retries.delay_after(&error) else {
+            return Err(error.into());
+        };
+        if !error.is_rate_limited() {
+            note(&text::escape(&format!("warning: retrying: {error}")));
+        }
+        tokio::time::sleep(delay).await;
+    }
+}
+
+async fn start_run(client: &Client, bucket: &str, start: &StartImport) -> Result<Import, CliError> {
+    with_retries(async || Ok(client.start_import(bucket, start).await?)).await
+}
+
 /// Repeats the successful imports, because applications may have written to the source since.
 async fn catch_up(imports: &[Import], client: &Client) -> Result<(), CliError> {
     let mut runs = Report::default();
@@ -114,7 +137,7 @@ async fn catch_up(imports: &[Import], client: &Client) -> Result<(), CliError> {
         .iter()
         .filter(|import| import.state == ImportState::Succeeded)
     {
-        let started = client.start_import(&import.bucket, &StartImport::default()).await;
+        let started = start_run(client, &import.bucket, &StartImport::default()).await;
         runs.imports.push(started.map_err(|error| {
             CliError::JobFailed(format!(
                 "{error}\nhint: if the source has not changed since the last run, add --no-repeat"
@@ -155,10 +178,7 @@ pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result
             }
             let start = StartImport { source: None, prune };
             for Import { bucket, .. } in imports {
-                report.record(
-                    &bucket,
-                    client.start_import(&bucket, &start).await.map_err(CliError::from),
-                );
+                report.record(&bucket, start_run(&client, &bucket, &start).await);
             }
             return report.conclude(&wait, &client, context).await;
         }
@@ -185,12 +205,13 @@ pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result
             report.record(&bucket, Err(CliError::JobFailed(detail)));
             continue;
         }
-        match client.finish_import(&bucket, force).await {
+        let result = with_retries(async || Ok(client.finish_import(&bucket, force).await?)).await;
+        match result {
             Ok(()) => {
                 note(&format!("{bucket} no longer uses its source"));
                 detached.push(bucket);
             }
-            Err(error) => report.record(&bucket, Err(error.into())),
+            Err(error) => report.record(&bucket, Err(error)),
         }
     }
     context.show_if_json(&json!({"detached": detached, "errors": report.errors}))?;

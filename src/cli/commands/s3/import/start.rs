@@ -12,6 +12,7 @@ use hyper::header::AUTHORIZATION;
 
 use super::report::{Report, WaitArgs};
 use super::settings::BucketSettings;
+use super::{start_run, with_retries};
 use crate::client::s3::{S3Client, parse_bucket};
 use crate::client::{Client, ClientError};
 use crate::client_command::Context;
@@ -204,26 +205,29 @@ pub(super) async fn run(
         settings: args.settings,
     };
     let mut report = Report::default();
+    // All buckets are configured first, because running imports slow down configuration changes.
+    let mut prepared = Vec::new();
     for bucket in buckets {
         let name = destination.qualified(&bucket);
-        match Box::pin(destination.prepare(&store, &bucket)).await {
+        let result = with_retries(async || Box::pin(destination.prepare(&store, &bucket)).await).await;
+        match result {
             Ok(warnings) => {
                 report.warn(&name, warnings);
-                source.bucket = bucket;
-                let start = StartImport {
-                    source: Some(source.clone()),
-                    prune: args.prune,
-                };
-                report.record(
-                    &name,
-                    admin.start_import(&name, &start).await.map_err(CliError::from),
-                );
+                prepared.push((bucket, name));
             }
             Err(error) => report.record(&name, Err(error)),
         }
     }
     if let Some(id) = tenant_key {
-        global.revoke_access_key(&id).await?;
+        with_retries(async || Ok(global.revoke_access_key(&id).await?)).await?;
+    }
+    for (bucket, name) in prepared {
+        source.bucket = bucket;
+        let start = StartImport {
+            source: Some(source.clone()),
+            prune: args.prune,
+        };
+        report.record(&name, start_run(admin, &name, &start).await);
     }
     if report.errors.is_empty() {
         note("Atoll now serves the objects of the source, so applications can switch");

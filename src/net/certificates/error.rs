@@ -126,6 +126,11 @@ pub enum CertificateError {
          (see docs/operations/certificates.md)"
     )]
     OtherIssuer,
+    #[error(
+        "{path} is not the key of a CA in ca.pem: copy the file from another node, or move it \
+         aside to run without the CA key"
+    )]
+    UnusableCaKey { path: PathBuf },
     #[error("the renewed certificate is not valid on this node: check the clocks of both nodes")]
     RenewalInvalid,
     /// The old CAs cannot be retired because certificates in the directory still depend on them.

@@ -65,7 +65,13 @@ impl OnlineCa {
         if !dir.ca_key().exists() || !dir.has_online_ca()? {
             return Ok(None);
         }
-        let (trusted, issuer_index, key) = dir.read_ca()?;
+        let (trusted, issuer_index, key) = dir.read_ca().map_err(|error| match error {
+            // These errors recommend a new CA, which would disconnect a running cluster.
+            CertificateError::NotPem { .. } | CertificateError::KeyMismatch { .. } => {
+                CertificateError::UnusableCaKey { path: dir.ca_key() }
+            }
+            other => other,
+        })?;
         let certificate = trusted[issuer_index].clone();
         if !has_online_issuer(&certificate) {
             return Ok(None);

@@ -23,7 +23,7 @@ from cases.first_start import first_start
 from cases.handlers import handlers
 from cases.hubs import hubs
 from cases.import_semantics import import_semantics
-from cases.joining import join, join_faults
+from cases.joining import console_invites, join, join_faults, join_features
 from cases.migration_iam import migration_iam
 from cases.notifications import notifications
 from cases.object_lock import locked_backups, object_lock
@@ -80,6 +80,8 @@ CASES = {
     "hubs": hubs,
     "join": join,
     "join-faults": join_faults,
+    "join-features": join_features,
+    "console-invites": console_invites,
     "migration": migration.single_node,
     "migration-regions": migration.regions,
     "migration-faults": migration.faults,

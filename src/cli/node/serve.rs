@@ -360,6 +360,9 @@ fn load(
         {
             // `shared::load` has applied the addresses within the region.
             Err(ConfigError::LocalRegion(_)) if files.shared.is_some() => {}
+            Err(ConfigError::UnknownRegion { .. }) if files.shared.is_some() => {
+                tracing::warn!(peer = %region, "ignoring --peer, because the cluster has no such region or node");
+            }
             result => result?,
         }
     }

@@ -6,6 +6,8 @@ import signal
 import subprocess
 import sys
 
+from cases.console import Console
+from cases.first_start import Machine as LocalMachine
 from cluster import Skipped, command, until
 from harness import MIB, case, check, note
 
@@ -275,3 +277,62 @@ def join_faults(sandbox):
     first.has_members("us-1", "us-2", "us-3", "eu-1")
     check_data([first, second, third, fourth], growth=count)
     return "joins survived crashes, a lost first node, a new address and an eviction"
+
+
+@case
+def join_features(sandbox):
+    everyone = first, second, third, fourth = machines(sandbox, 4)
+    for machine in everyone:
+        machine.cli("encryption", "new-key", "root.key")
+    found(first, "--set", "encryption.key_file=../../root.key")
+    first.cli("placement", "create", "home", "us", "--partitions", 2)
+    first.cli("namespace", "put", "placed", "--placement", "home")
+    first.cli("put", "placed", "key", "value")
+
+    note("an abandoned join, then two regions and a node at once")
+    abandoned = first.json("invite", "--region", "us", "--node", "abandoned")
+    fourth.serve("--join", abandoned["token"], "--quic", 7, "--http", 8, "--s3", 9).logs("has admitted").wipe()
+    first.cli("object", "put", "../blob", "files/during")
+    first.cli("invite", "revoke", abandoned["id"])
+    tokens = [first.invite(region) for region in ("eu", "ap", "us")]
+    for machine in [machine.serve("--join", token) for machine, token in zip(everyone[1:], tokens)]:
+        machine.started()
+    members = "us-1", "us-2", "eu-1", "ap-1"
+    first.has_members(*members)
+    check(fourth.cli("get", "placed", "key") == "value", "the placed value is missing")
+    check(all((machine.dir / "data/data-key").exists() for machine in everyone), "a node stores plaintext")
+
+    note("replacing a lost disk and lost certificates")
+    third.wipe()
+    third.serve("--join", second.cli("invite", "--node", "ap-1")).started()
+    second.kill()
+    for name in "eu-1.pem", "eu-1.key", "ca.key", "auth.key":
+        (second.dir / "certs" / name).unlink()
+    second.serve("--join", third.cli("invite", "--node", "eu-1")).started()
+    first.has_members(*members)
+
+    note("an edited file, and a setting that needs a restart")
+    with open(third.dir / "regions.toml", "a") as file:
+        file.write("\n[audit]\nkeep_days = 9\n[storage]\nmemtable_bytes = '32MiB'\n")
+    third.cli("config", "reload", error="was edited")
+    third.cli("config", "apply", third.dir / "regions.toml", error="restart this node")
+    check(fourth.setting("audit.keep_days") == ("9", "cluster"), "the change was not applied")
+    check_data(everyone)
+    return "nodes joined and were replaced with encryption and a placement"
+
+
+@case
+def console_invites(sandbox):
+    first, second = LocalMachine(sandbox, "first"), LocalMachine(sandbox, "second")
+    first.start(*first.ports, "--partitions", 2, "--set", "auth.anonymous=admin")
+    console = Console(sandbox, f"http://127.0.0.1:{first.http}/console/")
+    console.open("regions")
+    for region in "unwanted", "eu":
+        console.submit("Invite node", region=region)
+        token = console.copy_result().split()[-1]
+    console.click("Revoke")
+    second.start(*second.ports, "--join", token)
+    console.shows("eu-1")
+    console.shows("No open invites")
+    check(not console.errors, console.errors)
+    return "a node joined with a token from the console"

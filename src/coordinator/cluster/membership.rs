@@ -16,7 +16,7 @@ use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
-use atoll_runtime::wait::{RetryPolicy, wait_until_before};
+use atoll_runtime::wait::{RetryPolicy, wait_until, wait_until_before};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cluster::agreement::{Agreement, AgreementOutcome, Decision};
@@ -164,6 +164,7 @@ impl RegionListManager {
                 tokio::select! {
                     biased;
                     () = self.peers.wait_for_epoch_after(list.epoch()) => continue,
+                    () = self.wait_for_lost_majority(&list), if matches!(fallback, Fallback::Reachable) => continue,
                     settled = self.settle(&list, &next, deadline) => settled?,
                 }
             }
@@ -274,6 +275,14 @@ impl RegionListManager {
         };
         let has_majority = wait_until_before(until, || self.peers.subscribe_to_liveness(), is_majority).await;
         (!has_majority).then_some(reachable)
+    }
+
+    /// Waits until the reachable voters are a minority. A region that has just failed counts as
+    /// reachable until its heartbeats are overdue.
+    async fn wait_for_lost_majority(&self, list: &RegionList) {
+        let is_minority =
+            || list.voters().filter(|region| self.is_reachable(region)).count() < list.majority();
+        wait_until(|| self.peers.subscribe_to_liveness(), is_minority).await;
     }
 
     /// Waits until it is safe to replace `list` with `next`.

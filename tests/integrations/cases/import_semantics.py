@@ -7,11 +7,12 @@ import json
 import os
 import random
 import time
+import urllib.request
 
 from cases.migration import mentions, start, upload_in_parts
 from cluster import until
 from harness import MIB, case, check, check_equal, note
-from minio_source import ROOT, Minio, atoll, connect, destination, inventory, outcome
+from minio_source import ROOT, Gate, Minio, atoll, connect, destination, inventory, outcome
 
 
 def same(found, expected):
@@ -162,6 +163,32 @@ def quota_and_policy(old, new, node):
     same(read(connect(node.s3_url, ("reader", ROOT[1])), "small", "hidden"), 403)
 
 
+def operator_mistakes(sandbox, minio, node):
+    old, new, gate = minio.s3, node.s3, Gate(sandbox, minio.port)
+    old.create_bucket(Bucket="busy")
+    for key in ("kept", "deleted"):
+        old.put_object(Bucket="busy", Key=key)
+    start(node, gate.url, "busy", "--prune")
+    preflight = {"Origin": "https://example.com", "Access-Control-Request-Method": "PUT"}
+    urllib.request.urlopen(urllib.request.Request(f"{node.s3_url}/busy/kept", headers=preflight, method="OPTIONS"), timeout=10).close()
+
+    # New credentials do not end the pruning, and another URL may be another store.
+    old.delete_object(Bucket="busy", Key="deleted")
+    start(node, gate.url, "busy")
+    same(read(new, "busy", "deleted"), 404)
+    mentions(start(node, minio.url, "busy", "--prune", status=1), "--moved")
+
+    gate.before_listing = lambda: old.put_object(Bucket="busy", Key=os.urandom(8).hex())
+    mentions(atoll(node, "import", "finish", "busy", status=1), "still changing")
+    start(node, minio.url, "busy", "--moved")
+    old.create_bucket(Bucket="forgotten")
+    same(list(json.loads(atoll(node, "import", "finish", "busy", "--json"))["warnings"]), ["forgotten"])
+
+    old.delete_object(Bucket="busy", Key="kept")
+    mentions(start(node, minio.url, "busy", "--prune", "--settings", "keep", status=1), "earlier import")
+    same(read(new, "busy", "kept"), b"")
+
+
 @case
 def import_semantics(sandbox):
     minio = Minio(sandbox)
@@ -173,5 +200,6 @@ def import_semantics(sandbox):
         note(step.__name__)
         step(minio.s3, connect(other.s3_url, ROOT), other)
     mentions(start(home, other.s3_url, "plain", "--settings", "keep", status=1), "same bucket")
-    mentions(start(home, other.s3_url, "small", "--settings", "keep", status=1), "Invalid")
+    mentions(start(home, other.s3_url, "small", "--moved", status=1), "Invalid")
+    operator_mistakes(sandbox, minio, other)
     return "a second region read, listed, updated and deleted objects that had not arrived"

@@ -22,6 +22,7 @@ POLICIES = {
     "hidden": [statement("Deny", "GetObject DeleteObject", "data/private/*")],
     "versions": [statement("Allow", "GetObjectVersion DeleteObjectVersion ListBucketVersions GetObjectVersionTagging", "*")],
     "directory": [statement("Allow", "GetObject", "data/${ldap:username}/*")],
+    "private": [statement("Allow", "*", "*"), statement("Deny", "PutBucketPolicy", "*")],
     "reading": [statement("Allow", "GetObject", "*")],
 }
 USERS = {
@@ -34,7 +35,7 @@ USERS = {
     "disabled": "readwrite",
     "nobody": None,
     "former": "readonly",
-    **{name: name for name in ("objects", "versions", "directory")},
+    **{name: name for name in ("objects", "versions", "directory", "private")},
 }
 SERVICE_ACCOUNTS = {"inherits": "member", "narrowed": "john.doe@example.com", "orphan": "disabled", "off": "member", "of-root": ROOT[0]}
 SECRET = "wJal.rXU/K7+MDE NG=é"
@@ -72,7 +73,7 @@ def permissions(url, attempts=1):
         listing = outcome(s3.list_buckets)
         found[account, "buckets"] = [] if listing == 403 else [bucket["Name"] for bucket in listing["Buckets"]]
         requests = [(name, {}) for name in ("list_objects_v2", "list_object_versions", "head_bucket", "get_bucket_versioning")]
-        requests += [("list_objects_v2", {"Prefix": KEYS[0]}), ("delete_bucket_policy", {})]
+        requests += [("list_objects_v2", {"Prefix": KEYS[0]}), ("delete_bucket_policy", {}), ("put_bucket_acl", {"ACL": "private"})]
         for key in KEYS:
             version = {"Key": key, "VersionId": root.put_object(Bucket="data", Key=key)["VersionId"]}
             for name in ("get_object", "get_object_tagging", "delete_object"):
@@ -158,7 +159,12 @@ def migration_iam(sandbox):
     atoll(node, *again, status=1)
     atoll(node, *again, "--replace")
     connect(node.s3_url, ("orphan", SECRET)).head_bucket(Bucket="data")
+    result = outcome(connect(node.s3_url, ("private", SECRET)).delete_public_access_block, Bucket="data")
+    check(result == 403, "a user who cannot publish a bucket in MinIO can publish it in Atoll")
+    # The console's Finish button must copy this object.
+    minio.s3.put_object(Bucket="data", Key="late")
     other_interfaces(sandbox, node)
+    node.s3.head_object(Bucket="data", Key="late")
     for file in (node.log, *node.data.rglob("*")):
         check(not file.is_file() or SECRET.encode() not in file.read_bytes(), f"{file} contains a secret")
     return f"MinIO and Atoll agree on {len(allowed)} requests of {len(results)} accounts"

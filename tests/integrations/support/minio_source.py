@@ -87,6 +87,7 @@ class Gate:
 
     def __init__(self, sandbox, port):
         self.reached, self.opened, self.corrupts = threading.Event(), threading.Event(), False
+        self.before_listing = lambda: None
         listener = sandbox.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         threading.Thread(target=self.accept, args=(listener, port), daemon=True).start()
@@ -105,6 +106,8 @@ class Gate:
                 if data.startswith(b"GET ") and b"/gate?versionId" in data:
                     self.reached.set()
                     self.opened.wait()
+                if data.startswith(b"GET ") and b"&versions" in data:
+                    self.before_listing()
                 receiver.sendall(data.replace(self.MARKER, self.MARKER.upper()) if self.corrupts else data)
         with contextlib.suppress(OSError):
             receiver.shutdown(socket.SHUT_RDWR)

@@ -19,6 +19,7 @@ import {
 } from "./ui.js";
 
 const POLL_MS = 2000;
+const IMPORT_PATH = "cluster/import";
 
 const showFailures = ({ failures, counts }) =>
   dialog(
@@ -37,19 +38,33 @@ function progress({ state, phase, message, counts: { checked, total } }) {
   ];
 }
 
+/** Copies the last changes and detaches the bucket, like `atoll import finish`. */
+async function finishImport(query) {
+  let job = await put(IMPORT_PATH, { query, json: {} });
+  while (job.state === "running") {
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    job = await get(IMPORT_PATH, { query });
+  }
+  if (job.counts.extra > 0)
+    throw new Error(
+      `The source no longer has ${count(job.counts.extra, "imported version")}. ` +
+        "Run `atoll import finish` to see your options.",
+    );
+  return remove(IMPORT_PATH, { query });
+}
+
 function importActions(job) {
-  const url = "cluster/import";
   const query = { namespace: job.bucket };
   const effect = "The bucket stops using its source, and its lifecycle rules start to apply.";
-  const finish = `${effect} If the source has changed since the last run, use Repeat first.`;
+  const finish = `Keep this page open while the remaining changes are copied. ${effect}`;
   const cancel = `${effect} Objects that have not been copied are no longer served.`;
   return actions(
     job.failures.length > 0 && button("Failures", () => showFailures(job)),
-    job.state !== "running" && button("Repeat", () => put(url, { query, json: {} })),
+    job.state !== "running" && button("Repeat", () => put(IMPORT_PATH, { query, json: {} })),
     job.state === "succeeded"
-      ? dangerButton("Finish", job.bucket, finish, () => remove(url, { query }))
+      ? dangerButton("Finish", job.bucket, finish, () => finishImport(query))
       : dangerButton("Cancel import", job.bucket, cancel, () =>
-          remove(url, { query: { ...query, force: "true" } }),
+          remove(IMPORT_PATH, { query: { ...query, force: "true" } }),
         ),
   );
 }

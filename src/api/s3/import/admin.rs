@@ -50,8 +50,13 @@ impl ImportAdmin {
         self.catch_up_with_regions(bucket).await?;
         let settings = self.settings(bucket).await?;
         let previous = settings.import();
-        let keeps_pruning =
-            request.source.is_none() && previous.as_ref().is_some_and(|previous| previous.prunes);
+        if request.prune && previous.is_none() && settings.has_imported_versions() {
+            return Err(RequestError::Conflict(format!(
+                "--prune would delete all objects of the earlier import into {bucket} that this source \
+                 does not have: start without --prune, which reports their number"
+            )));
+        }
+        let is_repeat = request.source.is_none();
         let source = match (request.source, &previous) {
             (Some(source), Some(previous)) if source.bucket != previous.source_bucket => {
                 return Err(RequestError::Conflict(format!(
@@ -68,12 +73,14 @@ impl ImportAdmin {
         self.check_source(bucket, &settings, &source).await?;
         let now = api.clock.now();
         let previous = previous.as_ref();
+        let keeps_pruning =
+            previous.is_some_and(|previous| previous.prunes && previous.endpoint == source.endpoint);
         let import = BucketImport {
             // Concurrent requests derive the same ID, so that neither discards exclusions.
             id: previous.map_or(settings.id.wrapping_add(settings.changes), |previous| previous.id),
             created_at: previous.map_or(now, |previous| previous.created_at),
-            endpoint: source.endpoint,
-            source_bucket: source.bucket,
+            endpoint: source.endpoint.clone(),
+            source_bucket: source.bucket.clone(),
             sealed_source,
             // The versions of a finished import can be outdated too.
             run: previous.map_or(u64::from(settings.has_imported_versions()), |previous| {
@@ -90,7 +97,28 @@ impl ImportAdmin {
             vec![(IMPORT, Some(document)), (IMPORTED, Some(String::new()))],
         )
         .await?;
-        self.describe(bucket, import)
+        let mut started = self.describe(bucket, import)?;
+        if is_repeat {
+            // Credentials for one bucket often cannot list the others.
+            started.omitted_buckets = self.omitted_buckets(bucket, &source).await.unwrap_or_default();
+        }
+        Ok(started)
+    }
+
+    /// Returns the other buckets of the source that this engine has never imported for the same tenant.
+    async fn omitted_buckets(
+        &self,
+        bucket: &Namespace,
+        source: &ImportSource,
+    ) -> Result<Vec<String>, SourceError> {
+        let client = (self.0.imports.connector)(source)?;
+        let mut names = client.buckets().await?;
+        names.retain(|name| {
+            let destination = Namespace::bucket(bucket.tenant(), name).ok();
+            let settings = destination.and_then(|destination| self.0.namespaces.get(&destination).bucket);
+            *name != source.bucket && settings.is_none_or(|settings| !settings.has_imported_versions())
+        });
+        Ok(names)
     }
 
     async fn check_source(
@@ -157,10 +185,21 @@ impl ImportAdmin {
 
     /// Checks that the source of a bucket is no longer needed.
     pub(crate) async fn check_complete(&self, bucket: &Namespace) -> Result<(), RequestError> {
-        if self.settings(bucket).await?.incomplete_import().is_some() {
+        let settings = self.settings(bucket).await?;
+        if settings.incomplete_import().is_some() {
             return Err(RequestError::Conflict(format!(
                 "the import of {bucket} has not succeeded, so some objects may exist only in its \
                  source: wait for it or repeat it, or cancel it to continue without those objects"
+            )));
+        }
+        let Some(import) = settings.import() else {
+            return Ok(());
+        };
+        let progress = progress_of(&self.0, bucket, &import)?;
+        if progress.state == JobState::Succeeded && progress.has_changes {
+            return Err(RequestError::Conflict(format!(
+                "the source of {bucket} was still changing at the end of the last run: switch all of \
+                 its writers to Atoll and try again, or cancel the import to continue without their writes"
             )));
         }
         Ok(())
@@ -215,6 +254,7 @@ impl ImportAdmin {
             message: progress.message,
             counts: progress.counts,
             failures: progress.failures,
+            omitted_buckets: Vec::new(),
         })
     }
 }

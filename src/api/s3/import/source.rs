@@ -98,6 +98,11 @@ pub trait Source: Send + Sync {
         Box::pin(std::future::ready(Ok(None)))
     }
 
+    /// Lists all buckets of the store that the credentials can access.
+    fn buckets(&self) -> SourceFuture<'_, Vec<String>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
     /// Reads the attributes of a version.
     fn head<'a>(&'a self, version: &'a SourceVersion) -> SourceFuture<'a, SourceAttributes>;
 

@@ -246,6 +246,10 @@ impl Source for RemoteBucket {
         })
     }
 
+    fn buckets(&self) -> SourceFuture<'_, Vec<String>> {
+        Box::pin(self.store.buckets())
+    }
+
     fn head<'a>(&'a self, version: &'a SourceVersion) -> SourceFuture<'a, SourceAttributes> {
         Box::pin(async move {
             let (head, _) = self

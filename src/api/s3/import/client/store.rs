@@ -102,6 +102,14 @@ impl RemoteStore {
         Ok(is_from_minio(response.headers()))
     }
 
+    /// Returns whether the store lets any website send requests, which MinIO does by default.
+    pub async fn allows_any_origin(&self) -> Result<bool, SourceError> {
+        let path = RequestPath::for_object("", "");
+        let headers = [("origin", "https://atoll-import.invalid")];
+        let response = self.exchange(Method::GET, &path, &headers).await?;
+        Ok(response.headers().contains_key("access-control-allow-origin"))
+    }
+
     /// Reads a document, or returns `None` if it is not set or the store does not implement it.
     pub async fn document(&self, path: &RequestPath, operation: &str) -> Result<Option<String>, SourceError> {
         match self.send(Method::GET, path, &[]).await? {

@@ -1,5 +1,6 @@
 //! `atoll import`: migrates buckets and users from another S3 store (decision 0145).
 
+mod finish;
 mod iam;
 mod policy;
 mod report;
@@ -9,9 +10,8 @@ mod zip;
 
 use std::time::Duration;
 
-use atoll_client::admin::imports::{Import, ImportState, StartImport};
+use atoll_client::admin::imports::{Import, StartImport};
 use clap::{Args, Subcommand};
-use serde_json::json;
 
 use crate::client::{Client, ClientError};
 use crate::client_command::Context;
@@ -57,16 +57,7 @@ The import runs in the cluster, and continues if this command is interrupted.")]
         wait: WaitArgs,
     },
     /// Copy the remaining changes, detach the buckets from their source and resume lifecycle rules
-    Finish {
-        #[command(flatten)]
-        selection: Selection,
-        /// Do not copy the changes since the last run, for example because the source is gone
-        #[arg(long)]
-        no_repeat: bool,
-        /// Keep imported versions that the source has deleted since
-        #[arg(long)]
-        keep_extra: bool,
-    },
+    Finish(finish::FinishArgs),
     /// Detach incomplete imports; Atoll stops serving the objects that it has not copied
     Cancel {
         /// Buckets, as NAME or TENANT/NAME
@@ -130,40 +121,19 @@ async fn start_run(client: &Client, bucket: &str, start: &StartImport) -> Result
     with_retries(async || Ok(client.start_import(bucket, start).await?)).await
 }
 
-/// Repeats the successful imports, because applications may have written to the source since.
-async fn catch_up(imports: &[Import], client: &Client) -> Result<(), CliError> {
-    let mut runs = Report::default();
-    for import in imports
-        .iter()
-        .filter(|import| import.state == ImportState::Succeeded)
-    {
-        let started = start_run(client, &import.bucket, &StartImport::default()).await;
-        runs.imports.push(started.map_err(|error| {
-            CliError::JobFailed(format!(
-                "{error}\nhint: if the source has not changed since the last run, add --no-repeat"
-            ))
-        })?);
-    }
-    runs.follow(client).await?;
-    for line in runs.imports.iter().flat_map(report::details) {
-        note(&text::escape(&line));
-    }
-    Ok(())
-}
-
 /// Runs `import`.
 pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let node = context.connection.nodes().swap_remove(0);
     let client = Client::with_timeout(node, &context.connection.options, REQUEST_TIMEOUT)?;
     let mut report = Report::default();
-    let (selection, force, keep_extra) = match command {
-        ImportCommand::Start(args) => return Box::pin(start::run(&args, &client, context)).await,
-        ImportCommand::Iam(args) => return iam::run(&args, context).await,
+    match command {
+        ImportCommand::Start(args) => Box::pin(start::run(&args, &client, context)).await,
+        ImportCommand::Iam(args) => iam::run(&args, context).await,
         ImportCommand::Status { selection, wait } => {
             report.imports = selection.imports(&client, context).await?;
-            return report
+            report
                 .conclude(&WaitArgs { no_wait: !wait }, &client, context)
-                .await;
+                .await
         }
         ImportCommand::Repeat {
             selection,
@@ -180,40 +150,12 @@ pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result
             for Import { bucket, .. } in imports {
                 report.record(&bucket, start_run(&client, &bucket, &start).await);
             }
-            return report.conclude(&wait, &client, context).await;
+            report.conclude(&wait, &client, context).await
         }
-        ImportCommand::Finish {
-            selection,
-            no_repeat,
-            keep_extra,
-        } => {
-            if !no_repeat {
-                catch_up(&selection.imports(&client, context).await?, &client).await?;
-            }
-            (selection, false, keep_extra)
-        }
-        ImportCommand::Cancel { buckets } => (Selection { buckets }, true, true),
-    };
-    let mut detached = Vec::new();
-    for Import { bucket, counts, .. } in selection.imports(&client, context).await? {
-        if counts.extra > 0 && !keep_extra {
-            let detail = format!(
-                "Atoll has {} that the source has deleted: add --keep-extra, or apply the deletions \
-                 with `atoll import repeat --prune {bucket}`",
-                text::plural(counts.extra, "version")
-            );
-            report.record(&bucket, Err(CliError::JobFailed(detail)));
-            continue;
-        }
-        let result = with_retries(async || Ok(client.finish_import(&bucket, force).await?)).await;
-        match result {
-            Ok(()) => {
-                note(&format!("{bucket} no longer uses its source"));
-                detached.push(bucket);
-            }
-            Err(error) => report.record(&bucket, Err(error)),
+        ImportCommand::Finish(args) => Box::pin(finish::run(&args, &client, context)).await,
+        ImportCommand::Cancel { buckets } => {
+            report.imports = Selection { buckets }.imports(&client, context).await?;
+            finish::detach(report, finish::Detachment::Cancel, &client, context).await
         }
     }
-    context.show_if_json(&json!({"detached": detached, "errors": report.errors}))?;
-    Ok(report.errors.is_empty().into())
 }

@@ -23,6 +23,16 @@ const MINIO_IMPLIED: &[(Permission, Permission)] = &[
         Permission::DeleteObjectTagging,
         Permission::DeleteObjectVersionTagging,
     ),
+    // Together, these can publish a bucket. In MinIO, only a bucket policy can.
+    (Permission::PutBucketPolicy, Permission::PutBucketAcl),
+    (
+        Permission::PutBucketPolicy,
+        Permission::PutBucketOwnershipControls,
+    ),
+    (
+        Permission::PutBucketPolicy,
+        Permission::PutBucketPublicAccessBlock,
+    ),
 ];
 
 /// The user or bucket to which policies are attached.
@@ -172,11 +182,11 @@ impl<'a> Translation<'a> {
             if reveals_bucket && self.attachment != Attachment::MinioBucket {
                 permissions.push(Permission::ListAllMyBuckets);
             }
-            for &(base, versioned) in MINIO_IMPLIED {
+            for &(base, implied) in MINIO_IMPLIED {
                 if permissions.contains(&base) {
-                    permissions.push(versioned);
+                    permissions.push(implied);
                 } else if is_allow && base != Permission::ListBucket {
-                    permissions.retain(|permission| *permission != versioned);
+                    permissions.retain(|permission| *permission != implied);
                 }
             }
         }

@@ -34,6 +34,13 @@ const NOT_COPIED: [(&str, &str); 3] = [
 ];
 /// MinIO ignores the ACLs in uploads, so applications may send `public-read` for private data.
 const IGNORE_PUBLIC_ACLS: &str = "<PublicAccessBlockConfiguration><IgnorePublicAcls>true</IgnorePublicAcls></PublicAccessBlockConfiguration>";
+/// The equivalent of MinIO's default, which is a setting of the server.
+const ALLOW_ANY_ORIGIN: &str = "<CORSConfiguration><CORSRule>\
+    <AllowedOrigin>*</AllowedOrigin><AllowedHeader>*</AllowedHeader>\
+    <AllowedMethod>GET</AllowedMethod><AllowedMethod>HEAD</AllowedMethod><AllowedMethod>PUT</AllowedMethod>\
+    <AllowedMethod>POST</AllowedMethod><AllowedMethod>DELETE</AllowedMethod>\
+    <ExposeHeader>ETag</ExposeHeader><ExposeHeader>*</ExposeHeader>\
+    </CORSRule></CORSConfiguration>";
 
 /// The translated settings of a source bucket.
 pub(super) struct BucketSettings {
@@ -90,6 +97,16 @@ impl BucketSettings {
         if store.is_minio().await? {
             attachment = Attachment::MinioBucket;
             documents.insert("publicAccessBlock", IGNORE_PUBLIC_ACLS.to_owned());
+            if store.allows_any_origin().await? {
+                documents
+                    .entry("cors")
+                    .or_insert_with(|| ALLOW_ANY_ORIGIN.to_owned());
+            } else if !documents.contains_key("cors") {
+                warnings.push(
+                    "MinIO's cors_allow_origin was not copied: add CORS rules if browsers use the bucket"
+                        .to_owned(),
+                );
+            }
         } else if !documents
             .get("ownershipControls")
             .is_some_and(|text| text.contains("BucketOwnerEnforced"))

@@ -51,6 +51,9 @@ pub(crate) struct StartArgs {
     /// Also apply deletions in the source until `atoll import finish`; do not empty the source earlier
     #[arg(long)]
     prune: bool,
+    /// Continue existing imports, whose source has moved to this URL
+    #[arg(long)]
+    moved: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -100,6 +103,8 @@ struct Destination<'a> {
     tenant: Option<&'a str>,
     location: Option<String>,
     settings: Option<SettingsMode>,
+    /// The source that an existing import must have. Another store would replace or prune its objects.
+    expected_endpoint: Option<String>,
 }
 
 impl Destination<'_> {
@@ -112,6 +117,18 @@ impl Destination<'_> {
     /// Creates and configures a bucket, and returns the warnings.
     async fn prepare(&self, store: &RemoteStore, bucket: &str) -> Result<Vec<String>, CliError> {
         let is_repeat = match self.admin.import(&self.qualified(bucket)).await {
+            Ok(import)
+                if self
+                    .expected_endpoint
+                    .as_ref()
+                    .is_some_and(|url| *url != import.endpoint) =>
+            {
+                return Err(CliError::Input(format!(
+                    "the bucket already has an import from {}: finish it first, or add --moved if both \
+                     URLs lead to the same store",
+                    import.endpoint
+                )));
+            }
             Ok(_) => true,
             Err(error) if error.is_not_found() => false,
             Err(error) => return Err(error.into()),
@@ -127,7 +144,8 @@ impl Destination<'_> {
         if self.settings.is_none() && is_empty == Some(false) {
             return Err(CliError::Input(
                 "the bucket already has objects in Atoll, which the source's policy and lifecycle \
-                 rules could expose or delete: pass --settings keep or --settings copy"
+                 rules could expose or delete, and a new import also copies objects that were deleted \
+                 in Atoll: to continue, pass --settings keep or --settings copy"
                     .to_owned(),
             ));
         }
@@ -203,6 +221,7 @@ pub(super) async fn run(
         tenant,
         location,
         settings: args.settings,
+        expected_endpoint: (!args.moved).then(|| source.endpoint.clone()),
     };
     let mut report = Report::default();
     // All buckets are configured first, because running imports slow down configuration changes.

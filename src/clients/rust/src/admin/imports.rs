@@ -41,7 +41,8 @@ impl fmt::Debug for ImportSource {
 pub struct StartImport {
     /// The source. A repeat uses the stored source if this is null.
     pub source: Option<ImportSource>,
-    /// Whether to delete imported versions that the source no longer has.
+    /// Whether to delete imported versions that the source no longer has. Also applies to later
+    /// runs with the same endpoint.
     #[serde(default)]
     pub prune: bool,
 }
@@ -64,7 +65,7 @@ pub struct Import {
     pub endpoint: String,
     /// Name of the bucket in the source.
     pub source_bucket: String,
-    /// `running`, `succeeded` or `failed`. Reads depend on the source until a run has succeeded.
+    /// `running`, `succeeded` or `failed`. Reads depend on the source until the import is finished.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub state: ImportState,
     /// The step of a running import: `copying`, `verifying` or `replicating`.
@@ -80,6 +81,10 @@ pub struct Import {
     pub counts: ImportCounts,
     /// The first 100 versions that could not be copied.
     pub failures: Vec<ImportFailure>,
+    /// Buckets of the source that were never imported into this tenant and placement. Only the
+    /// response to a repeat has them, and only if the credentials may list buckets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted_buckets: Vec<String>,
 }
 
 /// The progress of a run, in object versions and delete markers.

@@ -157,9 +157,9 @@ impl Export {
             match self.policies.get(name) {
                 Some(policy) => translation.add(&format!("policy {name}"), policy),
                 None => {
-                    _ = translation
+                    translation
                         .warnings
-                        .insert(format!("policy {name} is not in the export"))
+                        .insert(format!("policy {name} is not in the export"));
                 }
             }
         }

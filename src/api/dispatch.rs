@@ -218,6 +218,7 @@ async fn run(
         params: route.params,
         namespace: namespace.as_ref(),
         headers: &parts.headers,
+        is_provisioning: parts.extensions.get::<crate::Unprovisioned>().is_some(),
         relayed_from: parts
             .extensions
             .get::<RelayedBy>()

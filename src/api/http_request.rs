@@ -37,6 +37,8 @@ pub struct HttpRequest<'a> {
     pub headers: &'a HeaderMap,
     /// The region of the node that relayed the request, if any.
     pub relayed_from: Option<RegionId>,
+    /// Whether the node has yet to create its initial access key or buckets.
+    pub is_provisioning: bool,
     /// The consistency level, once resolved. Used as a metric label.
     pub level: &'a OnceLock<Consistency>,
     /// The request's span, if it is traced.

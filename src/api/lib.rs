@@ -133,6 +133,7 @@ use crate::s3::request::hosts::Addressing;
 pub use construction::EngineApiParts;
 pub use dispatch::NativeApi;
 pub use engine::EngineApi;
+pub use health::Unprovisioned;
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
 pub(crate) use openapi::DOCUMENT;
 pub use placements::EngineRouter;

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use atoll_auth::AuthKey;
-use atoll_core::config::{ClusterConfig, ConfigError, Setting, Settings};
+use atoll_core::config::{ClusterConfig, ConfigError, RootKeyConfig, Setting, Settings};
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{NodeId, RegionId};
-use atoll_net::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
+use atoll_net::certificates::{
+    CertificateDir, CertificateFiles, HttpsCertificate, NodeCertificates, NodeName,
+};
 use atoll_runtime::env::error_chain;
 use atoll_services::admin::{ConfigProvider, ConfigurationView, ReloadMode};
 use atoll_services::join::SharedStore;
@@ -58,6 +60,8 @@ pub struct ConfigFile {
     load: LoadConfig,
     shared: Option<Arc<SharedStore>>,
     certificates: CertificateFiles,
+    /// The directory of the certificates, on which the paths of key files are based.
+    dir: PathBuf,
     auth_key: PathBuf,
     state: Mutex<State>,
     reload_requested: Notify,
@@ -122,6 +126,7 @@ impl ConfigFile {
             load,
             shared,
             certificates,
+            dir: dir.to_owned(),
             auth_key,
             state: Mutex::new(state),
             reload_requested: Notify::new(),
@@ -193,6 +198,28 @@ impl ConfigFile {
         Ok(())
     }
 
+    /// Checks the files of changed startup settings, so that the advice to restart is safe.
+    fn check_startup_files(&self, next: &ClusterConfig) -> Result<(), String> {
+        let active = self.state.lock().config.clone();
+        if let Some(https) = &next.https
+            && next.https != active.https
+        {
+            HttpsCertificate::load(self.dir.join(&https.certificate), self.dir.join(&https.key))
+                .map_err(|error| error_chain(&error))?;
+        }
+        if let Some(encryption) = &next.encryption
+            && next.encryption != active.encryption
+        {
+            let file = match &encryption.root_key {
+                RootKeyConfig::File(file) => file,
+                RootKeyConfig::Vault(vault) => &vault.token_file,
+            };
+            let path = self.dir.join(file.replace("{region}", self.region.as_str()));
+            std::fs::File::open(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        }
+        Ok(())
+    }
+
     fn try_reload(&self, members: &[String], mode: ReloadMode) -> Result<(), String> {
         let shared = self.shared.as_ref().filter(|store| store.revision() > 0);
         if shared.is_some_and(|store| store.is_file_edited()) {
@@ -207,6 +234,11 @@ impl ConfigFile {
             entries,
             text,
         } = (self.load)().map_err(|error| error_chain(&error))?;
+        if shared.is_some() {
+            self.check_startup_files(&config).map_err(|error| {
+                format!("this node cannot restart until you correct the file or the setting: {error}")
+            })?;
+        }
         let needs_restart = shared.is_some() && keep_startup_settings(&mut config, &self.state.lock().config);
         self.check_new_secret_files(&config)?;
         let local = NodeName {

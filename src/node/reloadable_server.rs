@@ -2,9 +2,10 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use atoll_api::{ApiService, Problem};
+use atoll_api::{ApiService, Problem, Unprovisioned};
 use atoll_core::model::limits;
 use atoll_runtime::wait::ChangeNotifier;
 use axum::Router;
@@ -33,6 +34,7 @@ pub struct ReloadableServer<I = ApiService> {
     /// Limits the number of requests queued during a reload. The limit equals the admission control
     /// limit on in-flight requests.
     queue_permits: Semaphore,
+    is_provisioning: AtomicBool,
 }
 
 impl<I> ReloadableServer<I>
@@ -49,7 +51,17 @@ where
             inner: RwLock::new(Some(Arc::new(inner))),
             opened: ChangeNotifier::default(),
             queue_permits: Semaphore::new(limits::ADMITTED_REQUESTS_MAX),
+            is_provisioning: AtomicBool::new(false),
         })
+    }
+
+    /// Fails the readiness probes until [`Self::finish_provisioning`], also across reloads.
+    pub fn begin_provisioning(&self) {
+        self.is_provisioning.store(true, Ordering::Release);
+    }
+
+    pub fn finish_provisioning(&self) {
+        self.is_provisioning.store(false, Ordering::Release);
     }
 
     /// Starts queuing new requests, and waits until in-flight requests complete or `deadline`
@@ -80,7 +92,10 @@ where
         Router::new().fallback(move |request: Request| Self::forward(Arc::clone(&server), request))
     }
 
-    pub async fn forward(self: Arc<Self>, request: Request) -> Response {
+    pub async fn forward(self: Arc<Self>, mut request: Request) -> Response {
+        if self.is_provisioning.load(Ordering::Acquire) {
+            request.extensions_mut().insert(Unprovisioned);
+        }
         let inner = self.inner.read().clone();
         let inner = match inner {
             Some(inner) => inner,

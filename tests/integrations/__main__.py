@@ -23,7 +23,7 @@ from cases.first_start import first_start
 from cases.handlers import handlers
 from cases.hubs import hubs
 from cases.import_semantics import import_semantics
-from cases.joining import console_invites, join, join_faults, join_features
+from cases.joining import console_invites, join, join_faults, join_features, join_mistakes
 from cases.migration_iam import migration_iam
 from cases.notifications import notifications
 from cases.object_lock import locked_backups, object_lock
@@ -81,6 +81,7 @@ CASES = {
     "join": join,
     "join-faults": join_faults,
     "join-features": join_features,
+    "join-mistakes": join_mistakes,
     "console-invites": console_invites,
     "migration": migration.single_node,
     "migration-regions": migration.regions,

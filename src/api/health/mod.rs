@@ -15,6 +15,10 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::HealthApi;
 
+/// Request extension that fails the readiness probes until the initial key and buckets exist.
+#[derive(Debug, Clone, Copy)]
+pub struct Unprovisioned;
+
 const LEAVING: Parameter = Parameter::Text(
     "leaving",
     "If set to `404`, a node that is about to shut down returns 404 instead of 503",

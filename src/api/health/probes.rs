@@ -78,6 +78,13 @@ pub(super) async fn probe(
     if has_param(PARTIAL_BY_503) && api.checker.is_partly_unavailable() {
         health.region_serves = false;
     }
+    if http.is_provisioning {
+        health.ready = false;
+        health.region_serves = false;
+        health
+            .reasons
+            .push("the initial access key or buckets have not been created".to_owned());
+    }
     let status = if passes(&health) {
         StatusCode::OK
     } else if health.is_leaving && has_param(LEAVING_BY_404) {

@@ -17,7 +17,7 @@ pub(crate) fn hint(error: &ClientError) -> Option<String> {
             Some("if this was a write, its outcome is unknown; read it back before retrying".to_owned())
         }
         ClientError::Unreachable { .. } => {
-            Some("is the node running? start one with scripts/dev or pass --endpoint".to_owned())
+            Some("is the node running? start one with `atoll serve DIR`, or pass --endpoint".to_owned())
         }
         _ => None,
     }

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::ffi::OsString;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +75,12 @@ pub(crate) struct ServeArgs {
     /// authenticated by their certificates.
     #[arg(long, value_name = "REGION=HOST:PORT", value_parser = parse_peer)]
     peer: Vec<(RegionId, HostPort)>,
+    /// Use FILE in place of the cluster's configuration, until that configuration next changes
+    ///
+    /// If a setting from `atoll config set` prevents the start, pass a corrected copy of
+    /// DIR/regions.toml, and then run `atoll config apply FILE`.
+    #[arg(long, value_name = "FILE", conflicts_with = "data")]
+    rescue_config: Option<PathBuf>,
     /// Start a new incarnation of the region
     ///
     /// A region does this automatically when its data directories may have been restored from a
@@ -128,7 +134,32 @@ struct NodeFiles {
     dir: Option<NodeDirectory>,
     /// `None` if operators maintain the configuration file.
     shared: Option<Arc<SharedStore>>,
+    /// The file of `--rescue-config`, and the revision that it replaces.
+    rescue: Option<(PathBuf, u64)>,
     _lock: Option<File>,
+}
+
+impl NodeFiles {
+    /// Returns the revision of the cluster's configuration, or 0 if the file is authoritative.
+    fn revision(&self) -> u64 {
+        self.shared.as_ref().map_or(0, |store| store.revision())
+    }
+
+    /// Returns the configuration file to load.
+    fn active_config(&self) -> &Path {
+        match &self.rescue {
+            Some((file, revision)) if *revision == self.revision() => file,
+            _ => &self.config,
+        }
+    }
+
+    fn suggest_rescue(&self) {
+        if self.revision() > 0 && self.rescue.is_none() {
+            tracing::info!(
+                "if a setting of the cluster prevents the start, pass a corrected copy of regions.toml in --rescue-config"
+            );
+        }
+    }
 }
 
 impl ServeArgs {
@@ -175,6 +206,7 @@ impl ServeArgs {
                 overrides,
                 dir: None,
                 shared: None,
+                rescue: None,
                 _lock: None,
             });
         }
@@ -195,6 +227,13 @@ impl ServeArgs {
         let clock = SystemClock::with_offset_ms(self.clock_offset_ms);
         let state = Box::pin(self.setup.prepare(&dir, overrides, clock)).await?;
         let shared = shared::attach(&dir, &state)?;
+        let revision = shared.as_ref().map_or(0, |store| store.revision());
+        if let Some(file) = &self.rescue_config {
+            if revision == 0 {
+                return Err(usage("the cluster does not store its configuration: omit --rescue-config, and edit DIR/regions.toml").into());
+            }
+            tracing::warn!(file = %file.display(), "using this file in place of the cluster's configuration: pass it to `atoll config apply`, and omit --rescue-config from later starts");
+        }
         provisioning.add_first_key(&dir, &state)?;
         if let Err(error) = local::register(&dir)
             && self.dir.is_some()
@@ -210,6 +249,7 @@ impl ServeArgs {
             overrides: state.overrides,
             dir: Some(dir),
             shared,
+            rescue: self.rescue_config.clone().map(|file| (file, revision)),
             _lock: Some(lock),
         })
     }
@@ -225,7 +265,7 @@ impl ServeArgs {
         let peers = self.peer;
         let checked_node = self.require_encryption.then_some(files.node);
         let load = move || load(&loaded_files, &peers, checked_node);
-        let settings = load()?;
+        let settings = load().inspect_err(|_| files.suggest_rescue())?;
         let mut config = settings.config.clone();
         let traces = self.telemetry.start_traces()?;
         let options = NodeOptions {
@@ -251,7 +291,7 @@ impl ServeArgs {
         let key = provisioning.key.clone();
         let starting = Box::pin(start(&config, options, &file, provisioning, files.dir.clone()));
         let mut node = tokio::select! {
-            started = starting => started?,
+            started = starting => started.inspect_err(|_| files.suggest_rescue())?,
             () = signals.wait_for_shutdown() => return Ok(()),
         };
         tracing::info!(node = %node.id(), region = %node.region(), url = %node.url(), "serving");
@@ -319,9 +359,14 @@ async fn start(
             server: Arc::clone(&server),
             auth_key,
         };
+        server.begin_provisioning();
+        let provisioned = Arc::clone(&server);
         let task = tokio::spawn(async move {
             let result = provisioning.apply(api, dir).await;
             let has_failed = result.is_err();
+            if !has_failed {
+                provisioned.finish_provisioning();
+            }
             if let Err(Err(error)) = sender.send(result) {
                 tracing::error!(error = %error_chain(&error), "the initial access key or buckets were not created");
             }
@@ -350,9 +395,14 @@ fn load(
     checked_node: Option<NodeId>,
 ) -> Result<Settings, ConfigError> {
     let mut settings = match &files.shared {
-        Some(store) => shared::load(store, &files.config, files.node, &files.overrides, peers)?,
+        Some(store) => shared::load(store, files.active_config(), files.node, &files.overrides, peers)?,
         None => Settings::load(&files.config, Some(files.node), &files.overrides)?,
     };
+    for entry in &mut settings.entries {
+        if files.revision() > 0 && Path::new(&entry.source) == files.config {
+            "cluster".clone_into(&mut entry.source);
+        }
+    }
     for (region, address) in peers {
         match settings
             .config

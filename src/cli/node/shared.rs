@@ -111,11 +111,6 @@ pub(super) fn load(
         settings.config =
             ClusterConfig::parse("the configuration with new node addresses", &file.to_string())?;
     }
-    for entry in &mut settings.entries {
-        if Path::new(&entry.source) == path {
-            "cluster".clone_into(&mut entry.source);
-        }
-    }
     Ok(settings)
 }
 

@@ -438,12 +438,29 @@ impl Document {
         } else if nodes(&before) != nodes(&after) || before.secondaries != after.secondaries {
             "the regions, roles or nodes differ from those of the cluster: start from `atoll config \
              export`, and change them with `atoll invite`, `atoll node` and `atoll region`"
+        } else if has_moved_node(&before, &after) {
+            "the QUIC or listen address of a node would change, which could disconnect the node: \
+             restart that node with --advertise, a port option or --set instead"
         } else {
             text.clone_into(&mut self.text);
             return Ok(());
         };
         Err(RequestError::Invalid(reason.to_owned()))
     }
+}
+
+/// Returns whether an address differs that only its node may change. A wrong address can cost the
+/// quorum that is needed to correct it.
+fn has_moved_node(before: &ClusterConfig, after: &ClusterConfig) -> bool {
+    before.nodes().any(|(_, old)| {
+        after.node(&old.id).is_ok_and(|(_, new)| {
+            old.quic != new.quic
+                || old.quic_inside != new.quic_inside
+                || old.quic_listen != new.quic_listen
+                || old.http_listen != new.http_listen
+                || old.s3_listen != new.s3_listen
+        })
+    })
 }
 
 fn addresses(region: &RegionConfig) -> Vec<NodeAddress> {

@@ -226,6 +226,20 @@ impl Enroller {
         self.check_applicant(&invite, request, now)?;
         // A local trial keeps nodes that wait for their turn out of the audit log.
         trial.claim(applicant, self.shared.peers.list(), now)?;
+        if invite.is_replacement && invite.state(now) == InviteState::Open {
+            // If the quorum depends on the old node, a pending claim would take effect exactly when
+            // that node returns, and would disconnect it.
+            let confirmed = self
+                .shared
+                .wait_for_quorum(Instant::now() + ATTEMPT_TIMEOUT)
+                .await;
+            confirmed.map_err(|error| {
+                RequestError::unavailable(format!(
+                    "a node can be replaced only while the cluster has a quorum without it: start the \
+                     stopped nodes, or see `atoll status` if they are lost ({error})"
+                ))
+            })?;
+        }
         check_address(&invite, applicant).await?;
         let ca = self
             .load_ca()
@@ -259,6 +273,7 @@ impl Enroller {
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
         shared
             .change(deadline, &|document, list| {
+                self.check_stopped(document.invite(&applicant.secret_hash)?)?;
                 document.claim(applicant, list, self.clock.now())
             })
             .await?;
@@ -346,9 +361,7 @@ impl Enroller {
         let region = invite.options.region;
         let is_member = self.shared.peers.list().is_linked(&region);
         match invite.options.node.filter(|_| invite.is_replacement && is_member) {
-            Some(node) if self.is_running(PeerNode { region, node }) => Err(RequestError::unavailable(
-                format!("the token replaces node {node}, which must be stopped first"),
-            )),
+            Some(_) => self.check_stopped(invite),
             None if request.has_data => Err(RequestError::Conflict(
                 "the token is for a new node, which needs an empty directory".to_owned(),
             )),
@@ -357,6 +370,21 @@ impl Enroller {
                     "region {region} must be running to add a node, but {local} cannot reach it"
                 )))
             }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that an unused invite does not replace a running node.
+    fn check_stopped(&self, invite: &Invite) -> Result<(), RequestError> {
+        let region = invite.options.region;
+        match invite
+            .options
+            .node
+            .filter(|_| invite.is_replacement && invite.claim.is_none())
+        {
+            Some(node) if self.is_running(PeerNode { region, node }) => Err(RequestError::unavailable(
+                format!("the token replaces node {node}, which must be stopped first"),
+            )),
             _ => Ok(()),
         }
     }

@@ -26,6 +26,8 @@ use crate::join::topology;
 
 /// The subject of the votes on the document.
 const SUBJECT: &str = "configuration";
+/// The subject of votes that only test whether a majority can vote.
+const PROBE_SUBJECT: &str = "quorum";
 /// Maximum wait for one node to store the state. Allows for a round trip and a slow fsync.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a node that has stopped responding is assumed to be reloading.
@@ -223,6 +225,22 @@ impl SharedConfig {
         Err(outcome_unknown(
             "this node did not receive the latest configuration in time",
         ))
+    }
+
+    /// Waits until a majority of regions can vote. Does not change the document.
+    pub(super) async fn wait_for_quorum(&self, deadline: Instant) -> Result<(), RequestError> {
+        let voters: Vec<RegionId> = self.peers.list().voters().collect();
+        let decision = Decision {
+            subject: PROBE_SUBJECT,
+            instance: 1,
+            voters: &voters,
+        };
+        let executor = self.membership.executor.as_ref();
+        let deciding = self
+            .membership
+            .agreement
+            .decide(decision, Bytes::new(), executor, deadline);
+        Box::pin(deciding).await.map(drop)
     }
 
     fn open_proposal(&self, revision: u64, sealed: &[u8]) -> Option<Document> {

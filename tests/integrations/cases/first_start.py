@@ -53,14 +53,17 @@ class Machine:
     def banner(self):
         return until("the banner is printed", (self.home / "banner").read_text)
 
-    def cli(self, *arguments, error=None):
-        """Runs a command without credentials. With `error`, expects a failure with that text."""
+    def run(self, *arguments):
         # ATOLL_DIR keeps the test independent of other servers on the default port.
         env = self.env if arguments[0] == "serve" else self.env | {"ATOLL_DIR": str(self.dir)}
-        result = subprocess.run(
+        return subprocess.run(
             [self.sandbox.options.atoll, *map(str, arguments)],
             env=env, cwd=self.home, capture_output=True, text=True, timeout=300,
         )
+
+    def cli(self, *arguments, error=None):
+        """Runs a command without credentials. With `error`, expects a failure with that text."""
+        result = self.run(*arguments)
         passed = result.returncode and error in result.stderr if error else not result.returncode
         check(passed, f"atoll {arguments} exited with {result.returncode}:\n{result.stdout}{result.stderr}")
         return result.stdout

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 from cases.console import Console
-from cases.first_start import Machine as LocalMachine
+from cases.first_start import Machine as LocalMachine, status
 from cluster import Skipped, command, until
 from harness import MIB, case, check, note
 
@@ -319,6 +319,52 @@ def join_features(sandbox):
     check(fourth.setting("audit.keep_days") == ("9", "cluster"), "the change was not applied")
     check_data(everyone)
     return "nodes joined and were replaced with encryption and a placement"
+
+
+@case
+def join_mistakes(sandbox):
+    first, second, third = (LocalMachine(sandbox, name) for name in ("first", "second", "third"))
+    first.start(*first.ports, "--partitions", 2, **KEY)
+
+    note("settings with which a node cannot connect or start")
+    first.cli("config", "set", "node.quic=10.9.9.9:1", "--node", "main-1", error="could disconnect")
+    good = sandbox.file("good.toml", first.cli("config", "export"))
+    for key in "https.certificate", "encryption.key_file":
+        result = first.run("config", "set", f"{key}=missing")
+        check(result.returncode and "cannot restart" in result.stdout, result)
+        first.kill()
+        first.cli("serve", first.dir, error="--rescue-config")
+        first.start("--rescue-config", good)
+        first.cli("config", "apply", good)
+        first.start()
+
+    note("a node returns while its replacement waits for the quorum")
+    second.start(*second.ports, "--join", first.cli("invite", "--region", "main").strip())
+    second.banner()
+    until("both nodes vote", lambda: first.cli("node", "list").count("main-1, main-2") == 2, pause=1)
+    token = first.cli("invite", "--node", "main-2").strip()
+    before = first.cli("config", "export")
+    second.kill()
+    until("the node is down", lambda: "unreachable" in first.run("config", "status").stdout, pause=1)
+    with open(log := third.home / "log", "w") as file:
+        serve = [sandbox.options.atoll, "serve", third.dir, *third.ports, "--join", token]
+        third.process = sandbox.spawn(*serve, env=third.env, stderr=file)
+    until("the replacement waits", lambda: "quorum without it" in log.read_text())
+    second.start()
+    until("the replacement is refused", lambda: "must be stopped first" in log.read_text())
+    third.kill()
+    check(first.cli("config", "export") == before, "a running node was replaced")
+    first.cli("put", "shop", "a", "1")
+
+    note("a node is not ready while it cannot create its buckets")
+    second.kill()
+    first.start("--buckets", "late")
+    probes = f"http://127.0.0.1:{first.http}/health/ready", f"http://127.0.0.1:{first.s3_port}/minio/health/ready"
+    check(all(status(probe) == 503 for probe in probes), "the node is ready without its bucket")
+    second.start()
+    until("the node is ready", lambda: status(probes[0]) == 200, pause=0.02)
+    first.s3("admin.join-secret").head_bucket(Bucket="late")
+    return "wrong settings and an unneeded replacement left the cluster usable"
 
 
 @case

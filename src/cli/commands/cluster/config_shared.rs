@@ -64,6 +64,14 @@ pub(crate) async fn run(command: SharedCommand, context: &mut Context) -> Result
         }
         SharedCommand::Status => return report(&raw, &current, context),
         SharedCommand::Set { settings, node } => {
+            let mut keys = settings.iter().map(|setting| &setting.key);
+            if node.is_none()
+                && let Some(key) = keys.find(|key| key.starts_with("node.") || key.starts_with("region."))
+            {
+                return Err(CliError::Usage(format!(
+                    "{key} applies to one node or its region: add --node NODE"
+                )));
+            }
             Some(Settings::parse("the configuration", &current.text, node, &settings)?.text)
         }
         SharedCommand::Unset { keys, node } => Some(unset(&current.text, &keys, node)?),

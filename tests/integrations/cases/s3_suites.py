@@ -122,7 +122,9 @@ def s3cmd_suite(sandbox):
     command("git", "clone", f"--branch={tag}", repository, source)
     account = start(sandbox)
     host = account.url.replace("http://127.0.0.1", "localhost")
-    endpoint = f"host_base = {host}\nhost_bucket = {host}\nuse_https = False\n"
+    endpoint = f"host_base = {host}\nhost_bucket = %(bucket)s.{host}\nuse_https = False\n"
+    # The suite expects virtual-hosted URLs, but not all resolvers support *.localhost.
+    endpoint += f"proxy_host = 127.0.0.1\nproxy_port = {account.node.port + 1}\n"
     sandbox.file(".s3cfg", f"[default]\n{endpoint}access_key = {account.id}\nsecret_key = {account.secret}\n")
     excluded = [f"-{number}" for number in S3CMD_EXCEPTIONS]
     status, output = run(sandbox, account, source, "run-tests.py", "--server-profile", "aws", *excluded)

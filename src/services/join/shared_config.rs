@@ -129,7 +129,7 @@ impl SharedConfig {
         let (state, address): (SharedState, Option<String>) =
             serde_json::from_slice(&offered).map_err(|error| internal(&error))?;
         self.merge(state).await?;
-        self.store.set_moved(from.node, address);
+        self.store.set_moved(from.node, address.as_deref());
         let response = to_json(&(self.store.state().for_node(from.node), self.local_state()));
         Ok(self.seal(cipher, from.node, &response))
     }

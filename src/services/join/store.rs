@@ -155,12 +155,12 @@ impl SharedStore {
         )
     }
 
-    pub(super) fn set_moved(&self, node: NodeId, address: Option<String>) {
-        let previous = match address.clone() {
-            Some(address) => self.moved.lock().insert(node, address),
+    pub(super) fn set_moved(&self, node: NodeId, address: Option<&str>) {
+        let previous = match address {
+            Some(address) => self.moved.lock().insert(node, address.to_owned()),
             None => self.moved.lock().remove(&node),
         };
-        if previous != address {
+        if previous.as_deref() != address {
             self.changes.fetch_add(1, Ordering::SeqCst);
         }
     }

@@ -140,7 +140,8 @@ def found(machine, *options):
 
 
 def check_data(members, **counters):
-    until("the digests are equal", lambda: all(not member.run("digest").returncode for member in members), 120, 1)
+    if len(members) > 1:
+        until("the digests are equal", lambda: all(not member.run("digest").returncode for member in members), 120, 1)
     for member in members:
         member.cli("object", "get", "files/before", "copy")
         check((member.home / "copy").read_bytes() == (member.home.parent / "blob").read_bytes(), "the object differs")

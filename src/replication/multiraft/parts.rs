@@ -277,6 +277,7 @@ impl RaftParts {
         });
 
         let router = Arc::new(Router {
+            reloads: parking_lot::Mutex::default(),
             consensus: Arc::clone(&consensus),
             client: Arc::clone(&client),
             groups: Arc::clone(&self.groups),

@@ -12,8 +12,10 @@ use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::time::Hlc;
 use atoll_core::model::{RequestError, limits};
-use atoll_runtime::wait::{ChangeWaiter, Subscription, wait_until};
+use atoll_runtime::wait::{ChangeWaiter, RetryPolicy, Subscription, wait_until};
 use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
@@ -42,9 +44,23 @@ pub struct Router {
     pub(super) consensus: Arc<Consensus>,
     pub(super) client: Arc<NodeClient>,
     pub(super) groups: Arc<GroupTable>,
+    /// The time by which each node that has announced a reload should be back.
+    pub(super) reloads: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Router {
+    /// Makes requests wait for `node` during the next `duration`, instead of failing without a quorum.
+    pub fn expect_reload(&self, node: NodeId, duration: Duration) {
+        self.reloads.lock().insert(node, Instant::now() + duration);
+    }
+
+    fn is_any_reloading(&self, nodes: &[NodeId]) -> bool {
+        let reloads = self.reloads.lock();
+        nodes
+            .iter()
+            .any(|node| reloads.get(node).is_some_and(|until| Instant::now() < *until))
+    }
+
     /// Returns the partition's leader, waiting for an election as long as a quorum is reachable.
     /// The caller must apply a timeout.
     pub async fn leader_of(&self, partition: PartitionId) -> Result<NodeId, RequestError> {
@@ -55,6 +71,10 @@ impl Router {
                 return Err(RequestError::unavailable(reason));
             }
             if let Some(unreachable) = self.consensus.lost_majority(partition) {
+                if self.is_any_reloading(&unreachable) {
+                    RetryPolicy::ADMIN.start().pause().await;
+                    continue;
+                }
                 let unreachable: Vec<String> = unreachable.iter().map(ToString::to_string).collect();
                 return Err(RequestError::unavailable(format!(
                     "this node cannot reach {}: too few nodes in this region remain for a \

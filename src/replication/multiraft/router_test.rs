@@ -51,6 +51,7 @@ impl CallingNode {
         let (connections, peers) = connect_to(&peers.collect::<Vec<_>>()).await;
         let nodes = Arc::clone(&node.handles.nodes);
         let router = Arc::new(Router {
+            reloads: parking_lot::Mutex::default(),
             consensus: Arc::new(consensus),
             client: Arc::new(NodeClient { connections, nodes }),
             groups: Arc::clone(&node.handles.groups),

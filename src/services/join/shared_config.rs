@@ -126,10 +126,13 @@ impl SharedConfig {
     /// Handles the request that `exchange` sends.
     pub async fn on_exchange(&self, from: PeerNode, offered: &[u8]) -> Result<Bytes, RequestError> {
         let (cipher, offered) = self.open(from.node, offered)?;
-        let (state, address): (SharedState, Option<String>) =
+        let (state, address, will_reload): (SharedState, Option<String>, bool) =
             serde_json::from_slice(&offered).map_err(|error| internal(&error))?;
         self.merge(state).await?;
         self.store.set_moved(from.node, address.as_deref());
+        if will_reload && let Some(raft) = &self.membership.raft {
+            raft.router.expect_reload(from.node, RELOAD_TIME);
+        }
         let response = to_json(&(self.store.state().for_node(from.node), self.local_state()));
         Ok(self.seal(cipher, from.node, &response))
     }
@@ -355,6 +358,7 @@ impl SharedConfig {
         let offered = to_json(&(
             self.store.state().for_node(id.node),
             self.store.announced_address(),
+            self.store.changes.load(Ordering::SeqCst) > 0,
         ));
         let mut response = Ok(Bytes::new());
         // During a rotation, the peer has only some of this node's versions of `auth.key`.

@@ -105,6 +105,9 @@ def other_interfaces(sandbox, node):
         ("tenant-admin", "POST", "/v1/cluster/keys?name=x&role=reader", {"id": "taken", "secret": SECRET}),
         ("admin-1", "GET", "/v1/cluster/keys", None),
         ("admin-1", "GET", "/v1/cluster/status", None),
+        ("admin-1", "POST", "/v1/cluster/invites", {"region": "other"}),
+        ("admin-1", "GET", "/v1/cluster/config/shared", None),
+        ("admin-1", "GET", "/v1/cluster/imports", None),
         ("of-root", "PUT", "/v1/data/shop/registers/key", {}),
     ):
         try:

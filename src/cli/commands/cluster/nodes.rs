@@ -205,6 +205,8 @@ fn table(nodes: &Nodes) -> String {
     }
     let settled = if nodes.settled < nodes.partitions {
         progress(nodes)
+    } else if nodes.nodes.iter().any(|node| node.votes > 0 && !node.reached) {
+        "some voters are unreachable: see `atoll status`".to_owned()
     } else if nodes.rebuilding {
         "the data has not been confirmed as rebuilt: see `atoll status`".to_owned()
     } else {
@@ -274,5 +276,7 @@ mod tests {
         assert!(text.contains("eu-2  not added  no"), "{text}");
         assert!(text.contains("1-21        -       eu-1"), "{text}");
         assert!(text.ends_with("60 of 64 partitions are settled"), "{text}");
+        let text = table(&Nodes { settled: 64, ..nodes });
+        assert!(text.contains("some voters are unreachable"), "{text}");
     }
 }

@@ -6,16 +6,15 @@ use super::sampler::Sampler;
 pub(super) const TEXT_FORMATS: &[&str] = &[
     // Defined by the OpenID Connect specification.
     "atoll_auth::oidc::discovery::Metadata",
-    // The TOML file `node.toml`.
-    "atoll_cli::node::directory::LocalEndpoint",
-    "atoll_cli::node::directory::NodeState",
-    "atoll_core::config::settings::Setting",
     // Bodies of the HTTP API.
     "atoll_core::model::durability::findings::DurabilityState",
     // Flattened or untagged JSON, pinned by `samples.rs` or by the tests of its module.
     "atoll_auth::audit::line::AuditLine",
-    "atoll_cli::node::join::JoinRecord",
     "atoll_node::encryption::DataKeyFile",
+    "atoll_node::encryption::root_key::WrappedKey",
+    "atoll_node::renewal::messages::Envelope",
+    "atoll_node::renewal::messages::RenewalRequest",
+    "atoll_node::renewal::messages::RenewalResponse",
     "atoll_services::join::document::Claim",
     "atoll_services::join::document::Document",
     "atoll_services::join::document::Invite",
@@ -25,7 +24,6 @@ pub(super) const TEXT_FORMATS: &[&str] = &[
     "atoll_services::join::enrollment::JoinResponse",
     "atoll_services::join::shared_config::ApplyState",
     "atoll_services::join::store::SharedState",
-    "atoll_node::encryption::root_key::WrappedKey",
     "atoll_core::format::namespace::StoredHome",
     "atoll_core::format::namespace::StoredSetting",
 ];

@@ -79,6 +79,34 @@ mod tests {
     use super::*;
 
     #[test]
+    fn encoding_is_stable() {
+        let request = RenewalRequest {
+            node_certificate: "n".to_owned(),
+            certificate: "c".to_owned(),
+            hosts: vec!["h".to_owned()],
+        };
+        let request = to_json(&request);
+        assert_eq!(
+            request,
+            r#"{"node_certificate":"n","certificate":"c","hosts":["h"]}"#
+        );
+        let envelope = Envelope {
+            request: "r".to_owned(),
+            proofs: vec![vec![1]],
+        };
+        assert_eq!(to_json(&envelope), r#"{"request":"r","proofs":[[1]]}"#);
+        let responses = [
+            RenewalResponse::Renewed(String::new()),
+            RenewalResponse::Rejected(String::new()),
+            RenewalResponse::Unavailable(String::new()),
+        ];
+        assert_eq!(
+            to_json(&responses),
+            r#"[{"Renewed":""},{"Rejected":""},{"Unavailable":""}]"#
+        );
+    }
+
+    #[test]
     fn request_needs_a_common_version_of_auth_key() {
         let dir = tempfile::tempdir().unwrap();
         let load = |name: &str| AuthKey::load(&dir.path().join(name)).unwrap().unwrap();

@@ -35,7 +35,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "Lists the open and recent invites, without their tokens.",
         Handler::Operators("invite.list", |api, _| Box::pin(list(api))),
         Reveals::Nothing,
-        EngineChoice::Global,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The invites", json::<Invites>()),
     Endpoint::new(
@@ -44,7 +44,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "Creates a single-use token with which a node joins the cluster and receives its secrets.",
         Handler::Operators("invite.create", |api, http| Box::pin(create(api, http))),
         Reveals::Nothing,
-        EngineChoice::Global,
+        EngineChoice::ClusterWide,
     )
     .query(&[
         Text(
@@ -72,7 +72,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "Revokes an invite, and abandons its join if that is unfinished.",
         Handler::Operators("invite.revoke", |api, http| Box::pin(revoke(api, http))),
         Reveals::Nothing,
-        EngineChoice::Global,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The invites", json::<Invites>()),
     Endpoint::new(
@@ -81,7 +81,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "Returns the configuration that the cluster distributes, and the progress of every node.",
         Handler::Operators("config.export", |api, _| Box::pin(configuration(api))),
         Reveals::Nothing,
-        EngineChoice::Global,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The configuration", json::<SharedConfiguration>()),
     Endpoint::new(
@@ -90,7 +90,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "Replaces the cluster's configuration. The nodes of each region apply it one at a time.",
         Handler::Operators("config.apply", |api, http| Box::pin(apply(api, http))),
         Reveals::Nothing,
-        EngineChoice::Global,
+        EngineChoice::ClusterWide,
     )
     .request_body(
         "a configuration",
@@ -106,7 +106,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
             Box::pin(share_secrets(api, http))
         }),
         Reveals::Nothing,
-        EngineChoice::Global,
+        EngineChoice::ClusterWide,
     )
     .responses(
         200,

@@ -308,7 +308,7 @@ mod tests {
     fn unsupported_parts_drop_grants_and_widen_denials() {
         for (resource, key) in [
             ("${ldap:user}/x", None),
-            ("*", Some("s3:signatureversion")),
+            ("*", Some("jwt:groups")),
             ("*", Some("aws:username")),
         ] {
             let mut statement = json!({"Effect": "Allow", "Action": "s3:PutObject", "Resource": format!("arn:aws:s3:::b/k{resource}")});

@@ -62,7 +62,7 @@ fn convert(field: &str, text: &str) -> Result<Option<u128>, String> {
     let suffix = field.rsplit('_').next().unwrap_or_default();
     let unit = match suffix {
         "bytes" => {
-            let size = parse_size(text).map_err(|error| error.to_string())?;
+            let size = parse_size(text).map_err(|error| format!("{text:?} is invalid: {error}"))?;
             return Ok(Some(u128::from(size)));
         }
         "ms" => Duration::from_millis(1),
@@ -70,8 +70,7 @@ fn convert(field: &str, text: &str) -> Result<Option<u128>, String> {
         "days" => Duration::from_secs(24 * 60 * 60),
         _ => return Ok(None),
     };
-    let duration =
-        parse_duration(text).map_err(|error| format!("expected a number or a duration: {error}"))?;
+    let duration = parse_duration(text).map_err(|error| format!("{text:?} is invalid: {error}"))?;
     if !duration.as_nanos().is_multiple_of(unit.as_nanos()) {
         return Err(format!(
             "{text:?} is not a whole number of {suffix}: round the value"

@@ -261,6 +261,7 @@ async fn fixed_configuration_is_reported_but_not_reloadable() {
         "since": "1970-01-01T00:00:01.500Z",
         "next": null,
         "error": null,
+        "settings": [],
     });
     let reported = server.json("GET /v1/cluster/config", "").await;
     assert_eq!(reported, expected);

@@ -118,7 +118,11 @@ async fn only_failed_sign_ins_are_throttled() {
     let node = start().await;
     for _ in 0..FAILURES_MAX {
         sign_in(&node, &node.login).await.expect(200);
-        sign_in(&node, "wrong.key").await.expect(401);
+    }
+    // An unknown ID waits for replication, during which sequential attempts would regain tokens.
+    let attempts = (0..FAILURES_MAX).map(|_| sign_in(&node, "wrong.key"));
+    for response in futures_util::future::join_all(attempts).await {
+        response.expect(401);
     }
     let throttled = sign_in(&node, &node.login).await.expect(429);
     node.send(&node.login, "GET /v1/data").await.expect(200);

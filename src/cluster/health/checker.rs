@@ -296,7 +296,7 @@ impl HealthChecker {
             return Some("some partitions need a resync from other regions");
         }
         if self.awaits_rollback_check(now) {
-            return Some("this region is checking for writes that it may have lost in a restart");
+            return Some("waiting for confirmation that this region lost no writes in its restart");
         }
         let is_activating = self.peers.levels.expects_activation();
         is_activating.then_some("this node is activating the feature level of its cluster")

@@ -129,7 +129,7 @@ fn links_require_two_known_regions() {
             "[[link]]\nbetween = [\"us-east\", \"eu-west\"]\njitter_ms = \"1\"\n",
             16,
             "link.jitter_ms",
-            vec!["expected a number"],
+            vec!["expected a duration"],
         ),
     ] {
         assert_rejected(&config_with(lines), line, field, &words);

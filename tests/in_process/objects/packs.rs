@@ -167,7 +167,8 @@ async fn intelligent_tiering_follows_access() {
     settle(nodes, &[Tier::Hot]).await;
 }
 
-#[tokio::test]
+// The search of the disks blocks its thread, which must not stop the heartbeats of the nodes.
+#[tokio::test(flavor = "multi_thread")]
 async fn erasure_rewrites_the_packs_that_contain_erased_data() {
     let cold = Arc::<MemoryCold>::default();
     let cluster = packing(TestCluster::builder().region("us", 3).partitions(1), &cold)

@@ -121,7 +121,7 @@ def other_interfaces(sandbox, node):
     console.page.locator("input[name=secret]").fill(SECRET)
     console.page.keyboard.press("Enter")
     console.click("Access", role="link")
-    expect(console.page.get_by_role("row").filter(has_text="orphan")).to_contain_text("Disabled")
+    expect(console.page.get_by_role("row").filter(has=console.page.get_by_text("off", exact=True))).to_contain_text("Disabled")
     console.click("Jobs", role="link")
     console.click("Imports", role="link")
     expect(console.page.get_by_role("row").filter(has_text="other")).to_contain_text("Succeeded")

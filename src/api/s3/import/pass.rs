@@ -153,7 +153,7 @@ impl Pass {
                 copy.copy(pending, &admission).await?;
             }
             Presence::Copied(version) if refreshes && !version.is_delete_marker => {
-                copy.refresh(version).await?
+                copy.refresh(version).await?;
             }
             _ => counts.extra = entry.is_extra().into(),
         }

@@ -152,7 +152,7 @@ impl Committer for NoopCommitter {
     fn submit(&self, _: WriteSet, _: Durability, _: Completion) {}
 }
 
-/// A node of the region `us` with two partitions.
+/// A node of the region `us`, with two partitions by default.
 pub struct TestNode {
     pub handles: Arc<EngineState>,
     pub clock: Arc<ManualClock>,
@@ -183,7 +183,12 @@ impl TestNode {
     /// Starts a node in a region of `nodes` nodes. `peer_regions` gives the name and node count of
     /// each peer region.
     pub async fn start(nodes: usize, peer_regions: &[(&str, usize)]) -> Self {
-        let partitions = PartitionCount::new(2).unwrap();
+        Self::with_partitions(2, nodes, peer_regions).await
+    }
+
+    /// Like [`Self::start`], with the given number of partitions.
+    pub async fn with_partitions(partitions: u32, nodes: usize, peer_regions: &[(&str, usize)]) -> Self {
+        let partitions = PartitionCount::new(partitions).unwrap();
         let dot = dot("us", 1);
         let identity = NodeIdentity {
             cluster: "test".parse().unwrap(),

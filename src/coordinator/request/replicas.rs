@@ -14,9 +14,7 @@ use atoll_replication::multiraft::ReadIndex;
 use atoll_runtime::admission::{Admission, Permit, Queue};
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::RetryPolicy;
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
@@ -140,14 +138,8 @@ impl Replicas {
         let Some(read_index) = &self.read_index else {
             return Ok(());
         };
-        let mut catching_up: FuturesUnordered<_> = scope
-            .partitions(self.identity.partitions)
-            .map(|partition| read_index.catch_up_with_leader(partition))
-            .collect();
-        while let Some(caught_up) = catching_up.next().await {
-            caught_up?;
-        }
-        Ok(())
+        let partitions: Vec<PartitionId> = scope.partitions(self.identity.partitions).collect();
+        Box::pin(read_index.catch_up_with_leaders(&partitions)).await
     }
 
     /// Runs [`Self::catch_up_with_region`] on behalf of a client. If `scope` spans several

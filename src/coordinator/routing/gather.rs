@@ -2,7 +2,7 @@
 //! digests.
 //!
 //! A node serves the partitions that it holds, queries a small set of other nodes for the rest, and
-//! merges the results.
+//! merges the results. Each node returns only its share of a page (see `page_shares`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,7 @@ use atoll_cluster::rpc::{CallError, broadcast};
 use atoll_cluster::state::NodeIdentity;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::bucket::ObjectQuery;
 use atoll_core::model::partitions::{PartitionScope, PartitionSet};
-use atoll_core::model::request::{Action, Query};
 use atoll_core::model::results::{ListingPage, QueryResult};
 use atoll_replication::multiraft::{CallKind, FailedAttempts, RaftHandles};
 use atoll_replication::partition::objects;
@@ -24,6 +22,25 @@ use crate::request::Replicas;
 use crate::request::execution::Execution;
 use crate::request::response::{QueryOutput, Response};
 use crate::routing::node_forwarder::NodeForwarder;
+use crate::routing::page_shares::{PageShares, limit_mut};
+
+/// One node's result for some of the partitions.
+struct Part {
+    partitions: PartitionSet,
+    /// The number of entries that were requested.
+    limit: usize,
+    output: QueryOutput,
+}
+
+/// The outcome of querying each of a set of partitions once.
+enum Round {
+    Parts(Vec<Part>),
+    /// An error, or a response from another region, which covers all partitions.
+    Final {
+        response: Box<Response>,
+        limit: usize,
+    },
+}
 
 /// Runs a query on several nodes of this region.
 pub(crate) struct Gatherer {
@@ -39,16 +56,53 @@ impl Gatherer {
         let raft = self.node_forwarder.raft(execution.scope)?;
         let _permit = execution.acquire(Queue::Gathers, 1).await?;
         let mut missing = PartitionSet::all(self.identity.partitions);
+        let mut shares = PageShares::new(execution.request.action.clone(), self.identity.partitions);
+        let mut parts: Vec<Part> = Vec::new();
+        while !missing.is_empty() {
+            match self.query_round(execution, raft, missing, shares).await? {
+                Round::Parts(found) => parts.extend(found),
+                Round::Final { response, limit } => {
+                    let results = response.result.iter().map(|output| (&output.value, limit));
+                    if !shares.find_short(results).contains(&true) {
+                        return Ok(*response);
+                    }
+                    shares.request_whole_pages();
+                    continue;
+                }
+            }
+            // A short part is replaced instead of continued. A second scan could otherwise return
+            // only some of the keys of an atomic batch.
+            let short = shares.find_short(parts.iter().map(|part| (&part.output.value, part.limit)));
+            let mut short = short.into_iter();
+            missing = parts
+                .extract_if(.., |_| short.next() == Some(true))
+                .flat_map(|part| part.partitions.iter())
+                .collect();
+            shares.grow();
+        }
+        let merged = merge_parts(parts, shares.limit)?;
+        Ok(self.replicas.response(execution, Ok(merged)))
+    }
+
+    /// Obtains one result for each partition in `missing`, trying other replicas after a failure.
+    async fn query_round(
+        &self,
+        execution: &Execution<'_>,
+        raft: &RaftHandles,
+        mut missing: PartitionSet,
+        shares: PageShares,
+    ) -> Result<Round, RequestError> {
         let mut assignments = self.local_part(execution, missing);
         let mut tried = FailedAttempts::new();
-        let mut merged: Option<QueryOutput> = None;
+        let mut parts = Vec::new();
         let mut unreadable = None;
         let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let queries = broadcast(assignments, |(node, part)| {
-                self.query_part(execution, raft, node, part)
+                self.query_part(execution, raft, node, part, shares.limit_for(&part))
             });
             for ((node, part), call_result) in queries.all().await {
+                let limit = shares.limit_for(&part);
                 let unserved = match call_result {
                     Ok(response) => match response.result {
                         Err(RequestError::NotHeld(not_held)) => not_held.intersection(&part),
@@ -58,14 +112,19 @@ impl Gatherer {
                             unreadable = Some(error);
                             part
                         }
-                        Ok(partial) if response.region == self.identity.region => {
+                        Ok(output) if response.region == self.identity.region => {
                             missing = missing.difference(&part);
-                            merged = Some(merge_outputs(execution, merged, partial)?);
+                            parts.push(Part {
+                                partitions: part,
+                                limit,
+                                output,
+                            });
                             continue;
                         }
-                        // Any other error is final. A response from another region is also final,
-                        // because it covers all partitions.
-                        result => return Ok(Response { result, ..response }),
+                        result => {
+                            let response = Box::new(Response { result, ..response });
+                            return Ok(Round::Final { response, limit });
+                        }
                     },
                     Err(error) => {
                         tracing::debug!(%node, %error, "node did not respond to a scatter-gather query");
@@ -74,10 +133,8 @@ impl Gatherer {
                 };
                 tried.extend(unserved.iter().map(|partition| (node, partition)));
             }
-            if missing.is_empty()
-                && let Some(merged) = merged.take()
-            {
-                return Ok(self.replicas.response(execution, Ok(merged)));
+            if missing.is_empty() {
+                return Ok(Round::Parts(parts));
             }
             if execution.remaining().is_zero() {
                 return Err(RequestError::NotHeld(Box::new(missing)));
@@ -113,14 +170,22 @@ impl Gatherer {
         raft: &RaftHandles,
         node: NodeId,
         part: PartitionSet,
+        limit: usize,
     ) -> Result<Response, CallError> {
+        let mut request = execution.request.clone();
+        if let Some(requested) = limit_mut(&mut request.action) {
+            *requested = limit;
+        }
         if node != self.identity.node {
+            let remote = Execution {
+                request: &request,
+                ..*execution
+            };
             return self
                 .node_forwarder
-                .forward_to_node(execution, raft, node, CallKind::AnyReplica, Some(part))
+                .forward_to_node(&remote, raft, node, CallKind::AnyReplica, Some(part))
                 .await;
         }
-        let mut request = execution.request.clone();
         request.origin.node = Some(node);
         request.origin.partitions = Some(part);
         let local = Execution {
@@ -132,23 +197,14 @@ impl Gatherer {
     }
 }
 
-/// Merges a partial result into the accumulated result. The merged result reports the greater
-/// of the two staleness values.
-fn merge_outputs(
-    execution: &Execution<'_>,
-    merged: Option<QueryOutput>,
-    partial: QueryOutput,
-) -> Result<QueryOutput, RequestError> {
-    let Some(mut merged) = merged else {
-        return Ok(partial);
-    };
-    let limit = match &execution.request.action {
-        Action::Read(Query::Keys { page, .. }) => page.limit,
-        Action::Read(Query::Conflicts { limit, .. }) => *limit,
-        Action::Read(Query::Objects(ObjectQuery::Listing(listing))) => listing.limit,
-        Action::Read(Query::Objects(ObjectQuery::Search(search))) => search.limit,
-        _ => usize::MAX,
-    };
+/// Merges one or more parts by halves, so that each entry moves a logarithmic number of times. The
+/// merged result reports the greatest staleness.
+fn merge_parts(mut parts: Vec<Part>, limit: usize) -> Result<QueryOutput, RequestError> {
+    if parts.len() <= 1 {
+        return Ok(parts.pop().expect("every partition has a result").output);
+    }
+    let partial = merge_parts(parts.split_off(parts.len() / 2), limit)?;
+    let mut merged = merge_parts(parts, limit)?;
     let Some(result) = join(merged.value, partial.value, limit) else {
         return Err(RequestError::unavailable(
             "another node in this region returned a response that does not match the \

@@ -5,6 +5,7 @@ pub(crate) mod forward;
 pub(crate) mod gather;
 pub(crate) mod home_claims;
 pub(crate) mod node_forwarder;
+mod page_shares;
 pub(crate) mod placements;
 pub(crate) mod regions;
 mod relay;

@@ -139,6 +139,8 @@ pub enum GroupRequest {
     /// From a member with a full disk, to any node: describe the data of this group. Release 1.0.0
     /// responds with an error.
     Contents(GroupId),
+    /// Like [`Self::ReadIndex`], for all partitions of a group. Requires feature level 3.
+    ReadIndexes(GroupId),
 }
 
 /// A leader's response to [`GroupRequest::Contents`].
@@ -318,6 +320,8 @@ pub enum GroupResponse {
     Recovered(Result<(), String>),
     /// Response to `Contents`. `None` unless the responder is the leader and reaches all members.
     Contents(Option<GroupContents>),
+    /// Response to `ReadIndexes`. Omits the partitions that the responder does not lead.
+    ReadAtEach(BTreeMap<PartitionId, RaftIndex>),
 }
 
 /// The payload of a Raft entry proposed by a leader.
@@ -375,6 +379,7 @@ impl GroupRequest {
             // The sender of `Committed` is checked separately for each group.
             Self::Committed(_)
             | Self::ReadIndex
+            | Self::ReadIndexes(_)
             | Self::Execute(_)
             | Self::Snapshot { .. }
             | Self::ChangeNode { .. }

@@ -74,6 +74,7 @@ fn requests_round_trip() {
             last: None,
         },
         GroupRequest::ReadIndex,
+        GroupRequest::ReadIndexes(GROUP),
         GroupRequest::Execute(Bytes::from_static(b"write")),
         GroupRequest::Yield {
             group: GROUP,
@@ -173,6 +174,7 @@ fn responses_round_trip() {
             floor: Hlc(77),
         },
         GroupResponse::ReadAt(RaftIndex(5)),
+        GroupResponse::ReadAtEach([(GROUP.last, RaftIndex(5))].into()),
         GroupResponse::Executed(Bytes::from_static(b"written")),
         GroupResponse::LocalThrough(Hlc(9)),
         GroupResponse::NotLeader(Some("n2".parse().unwrap())),

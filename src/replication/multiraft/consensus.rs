@@ -159,9 +159,13 @@ impl Consensus {
     pub(super) fn lost_majority(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
         let now = self.now();
         let state = self.lock();
+        // Every write performs this check, so it must not visit all nodes.
+        let is_reachable = |member| !state.liveness.suspects(now, member);
+        if state.has_quorum_of(state.group_of(partition), is_reachable) {
+            return None;
+        }
         let suspected = state.liveness.suspected(now);
-        let has_quorum = state.has_reachable_quorum(state.group_of(partition), &suspected);
-        (!has_quorum).then(|| suspected.iter().map(|member| member.node).collect())
+        Some(suspected.iter().map(|member| member.node).collect())
     }
 }
 

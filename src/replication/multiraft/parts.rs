@@ -105,6 +105,7 @@ impl RaftParts {
     #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
     pub fn build(self) -> GroupTasks {
         let identity = self.identity;
+        let levels = Arc::clone(&self.peers.levels);
         let layout = self.groups.layout();
         let consensus = Arc::new(Consensus::new(
             &identity,
@@ -289,6 +290,7 @@ impl RaftParts {
             leases: Arc::clone(&leases),
             running: Arc::clone(&running),
             commit_indexes,
+            levels,
             groups: Arc::clone(&self.groups),
             table: Arc::clone(&self.table),
         });

@@ -1,16 +1,21 @@
 //! Linearizable reads on any replica, using the leader's read index (Ongaro 2014, section 6.4).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::{GroupTable, PartitionTable, PartitionView};
+use atoll_cluster::state::{FeatureLevels, GroupTable, PartitionTable, PartitionView};
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::inject_bug;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::wait::{ChangeWaiter, RetryPolicy};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::commit_index::CommitIndexQueue;
@@ -27,6 +32,7 @@ pub struct ReadIndex {
     pub(super) leases: Arc<Leases>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) commit_indexes: Arc<CommitIndexQueue>,
+    pub(super) levels: Arc<FeatureLevels>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) table: Arc<PartitionTable>,
 }
@@ -95,17 +101,88 @@ impl ReadIndex {
         }
     }
 
+    /// Runs [`Self::catch_up_with_leader`] for `partitions`, with one request per group if the
+    /// partitions are in ascending order.
+    pub async fn catch_up_with_leaders(&self, partitions: &[PartitionId]) -> Result<(), RequestError> {
+        if let [partition] = partitions {
+            return self.catch_up_with_leader(*partition).await;
+        }
+        let layout = self.groups.layout();
+        let groups = FuturesUnordered::new();
+        let mut rest = partitions;
+        while let Some(first) = rest.first() {
+            let group = layout.group_of(*first);
+            let count = rest.iter().take_while(|id| group.contains(**id)).count();
+            let (members, others) = rest.split_at(count);
+            groups.push(self.catch_up_with_group(group, members));
+            rest = others;
+        }
+        all_succeed(groups).await
+    }
+
+    /// Catches up with some partitions of one group. A partition for which the shared request
+    /// returns no index falls back to its own requests.
+    async fn catch_up_with_group(
+        &self,
+        group: GroupId,
+        partitions: &[PartitionId],
+    ) -> Result<(), RequestError> {
+        let mut indexes = BTreeMap::new();
+        // The region group has one partition, and therefore always takes the fallback.
+        if partitions.len() > 1 && self.levels.active() >= FeatureLevel::V3 {
+            let leader = self.router.leader_of(group.first).await?;
+            let request = GroupRequest::ReadIndexes(group);
+            if leader == self.local_node {
+                indexes = self.read_indexes(group).await;
+            } else if let Some(GroupResponse::ReadAtEach(found)) =
+                self.call_leader(leader, group.first, &request).await
+            {
+                indexes = found;
+            }
+        }
+        let fallbacks = FuturesUnordered::new();
+        for partition in partitions {
+            match indexes.get(partition) {
+                Some(index) => self.wait_applied(*partition, *index).await,
+                None => fallbacks.push(self.catch_up_with_leader(*partition)),
+            }
+        }
+        all_succeed(fallbacks).await
+    }
+
     async fn fetch_read_index(&self, leader: NodeId, partition: PartitionId) -> Option<RaftIndex> {
-        let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
-        let call = self
-            .client
-            .call_group(leader, partition, &GroupRequest::ReadIndex, timeout);
-        // Stop waiting for a hung leader once it is replaced, so that the read can retry on the new
-        // leader.
-        match self.router.while_leading(partition, leader, call).await? {
-            Ok(GroupResponse::ReadAt(index)) => Some(index),
+        match self
+            .call_leader(leader, partition, &GroupRequest::ReadIndex)
+            .await?
+        {
+            GroupResponse::ReadAt(index) => Some(index),
             _ => None,
         }
+    }
+
+    async fn call_leader(
+        &self,
+        leader: NodeId,
+        partition: PartitionId,
+        request: &GroupRequest,
+    ) -> Option<GroupResponse> {
+        let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+        let call = self.client.call_group(leader, partition, request, timeout);
+        // Stop waiting for a hung leader once it is replaced, so that the read can retry on the new
+        // leader.
+        self.router.while_leading(partition, leader, call).await?.ok()
+    }
+
+    /// Returns the [read index](Self::read_index) of each partition of `group` that this node leads.
+    async fn read_indexes(&self, group: GroupId) -> BTreeMap<PartitionId, RaftIndex> {
+        // Without a lease, concurrent reads share their confirmation rounds.
+        let reads: Vec<_> = group.partitions().map(|id| self.read_index(id)).collect();
+        let results = join_all(reads).await;
+        group
+            .partitions()
+            .zip(results)
+            .filter_map(|(partition, index)| Some((partition, index.ok()?)))
+            .collect()
     }
 
     /// Returns the index that must be applied before serving a linearizable read: the highest index
@@ -179,6 +256,23 @@ impl ReadIndex {
         GroupResponse::ReadAt(index)
     }
 
+    pub(super) async fn handle_read_indexes(
+        &self,
+        from: NodeId,
+        partition: PartitionId,
+        group: GroupId,
+    ) -> GroupResponse {
+        // The two nodes have different groups during a split.
+        if self.group_of(partition) != group || self.groups.leader(partition) != Some(self.local_node) {
+            return GroupResponse::ReadAtEach(BTreeMap::new());
+        }
+        let indexes = self.read_indexes(group).await;
+        for (partition, index) in &indexes {
+            self.expedite(from, *partition, *index);
+        }
+        GroupResponse::ReadAtEach(indexes)
+    }
+
     /// Replicates the next entry of the partition's group to `node` without batching delays. Used
     /// when that node has forwarded a write and will wait until it has applied the write locally.
     pub fn expedite_next_entry(&self, node: NodeId, partition: PartitionId) {
@@ -193,4 +287,14 @@ impl ReadIndex {
         self.commit_indexes
             .expedite(node, self.group_of(partition), index);
     }
+}
+
+/// Waits for all futures, or for the first error.
+async fn all_succeed(
+    mut futures: FuturesUnordered<impl Future<Output = Result<(), RequestError>>>,
+) -> Result<(), RequestError> {
+    while let Some(result) = futures.next().await {
+        result?;
+    }
+    Ok(())
 }

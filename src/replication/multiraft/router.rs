@@ -129,7 +129,15 @@ impl Router {
         partition: PartitionId,
         failed_attempts: &FailedAttempts,
     ) -> Vec<NodeId> {
-        let reachable = self.reachable_peers();
+        self.candidates_among(&self.reachable_peers(), partition, failed_attempts)
+    }
+
+    fn candidates_among(
+        &self,
+        reachable: &[NodeId],
+        partition: PartitionId,
+        failed_attempts: &FailedAttempts,
+    ) -> Vec<NodeId> {
         let is_candidate =
             |node: &NodeId| reachable.contains(node) && !failed_attempts.contains(&(*node, partition));
         let leader = self.groups.leader(partition);
@@ -180,8 +188,9 @@ impl Router {
         wanted: PartitionSet,
         failed_attempts: &FailedAttempts,
     ) -> Result<BTreeMap<NodeId, PartitionSet>, Box<PartitionSet>> {
+        let reachable = self.reachable_peers();
         cover(wanted, |partition| {
-            self.remaining_candidates(partition, failed_attempts)
+            self.candidates_among(&reachable, partition, failed_attempts)
         })
     }
 

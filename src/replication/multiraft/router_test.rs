@@ -3,8 +3,9 @@
 
 use atoll_cluster::rpc::PeerService as _;
 use atoll_cluster::rpc::test_kit::{RemoteEnd, connect_to, introduction};
+use atoll_cluster::state::FeatureLevels;
 use atoll_core::format::{CallRequest, CallResponse, Message};
-use atoll_core::model::cluster::PeerNode;
+use atoll_core::model::cluster::{FeatureLevel, LevelState, PeerNode};
 use atoll_core::model::consensus::{LocalMembership, MemberId, RaftIndex, ReplicationFactor, Term};
 use atoll_core::model::ids::Incarnation;
 
@@ -24,7 +25,11 @@ struct CallingNode {
 
 impl CallingNode {
     async fn start() -> Self {
-        let node = TestNode::start(3, &[]).await;
+        Self::with_partitions(2).await
+    }
+
+    async fn with_partitions(partitions: u32) -> Self {
+        let node = TestNode::with_partitions(partitions, 3, &[]).await;
         let members = ["us-1", "us-2", "us-3"].map(|name| MemberId {
             node: name.parse().unwrap(),
             incarnation: Incarnation(1),
@@ -79,6 +84,7 @@ impl CallingNode {
             }),
             running: Arc::default(),
             commit_indexes: Arc::default(),
+            levels: levels(FeatureLevel::LATEST),
             groups: Arc::clone(&handles.groups),
             table: Arc::clone(&handles.partitions),
         }
@@ -89,6 +95,13 @@ impl CallingNode {
         let groups = &self.node.handles.groups;
         groups.update(P, |view| view.leader = leader);
     }
+}
+
+fn levels(active: FeatureLevel) -> Arc<FeatureLevels> {
+    Arc::new(FeatureLevels::new(
+        LevelState::finalized(active),
+        FeatureLevel::LATEST,
+    ))
 }
 
 /// Receives the next small request sent to a node. Panics if none arrives promptly.
@@ -113,6 +126,50 @@ async fn read_fails_over_to_new_leader_when_old_leader_hangs() {
     let responses = Message::Responses(vec![CallResponse { id, result }]);
     next.calls.sender.send(responses.encode()).await.unwrap();
     reading.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn listing_sends_one_request_per_group_and_repeats_omitted_partitions() {
+    // Each case has a feature level, the partitions that the leader omits, and the request count.
+    for (level, omitted, expected) in [
+        (FeatureLevel::V3, 0, 1),
+        (FeatureLevel::V3, 2, 3),
+        (FeatureLevel::COMMIT_CHECKSUMS, 0, 21),
+    ] {
+        let mut caller = CallingNode::with_partitions(64).await;
+        let groups = &caller.node.handles.groups;
+        let partitions = Vec::from_iter(groups.layout().group_of(PartitionId(1)).partitions());
+        for partition in &partitions {
+            groups.update(*partition, |view| {
+                view.leader = Some(("us-2".parse().unwrap(), Term(1)))
+            });
+        }
+        let mut reads = caller.reads();
+        reads.levels = levels(level);
+        let reading = tokio::spawn(async move { reads.catch_up_with_leaders(&partitions).await });
+        let respond = |request: &CallRequest| {
+            let response = match GroupRequest::decode(&request.body).unwrap() {
+                GroupRequest::ReadIndexes(group) => {
+                    let led = group.partitions().skip(omitted);
+                    GroupResponse::ReadAtEach(led.map(|id| (id, RaftIndex(0))).collect())
+                }
+                _ => GroupResponse::ReadAt(RaftIndex(0)),
+            };
+            CallResponse {
+                id: request.id,
+                result: Ok(response.encode()),
+            }
+        };
+        let calls = &mut caller.peers[0].calls;
+        let mut received = 0;
+        while let Some(Message::Requests(requests)) = next_message(calls).await {
+            received += requests.len();
+            let responses = Message::Responses(requests.iter().map(respond).collect());
+            calls.sender.send(responses.encode()).await.unwrap();
+        }
+        reading.await.unwrap().unwrap();
+        assert_eq!(received, expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -70,6 +70,7 @@ impl GroupService {
             }
             GroupRequest::Committed(updates) => self.transport.handle_commit_notices(from, updates).await,
             GroupRequest::ReadIndex => self.reads.handle_read_index(from, partition).await,
+            GroupRequest::ReadIndexes(group) => self.reads.handle_read_indexes(from, partition, group).await,
             GroupRequest::LocalThrough => GroupResponse::LocalThrough(self.table.max_local_timestamp()),
             GroupRequest::Execute(request) => {
                 GroupResponse::Executed(self.execute_forwarded(from, &request).await?)

@@ -167,8 +167,12 @@ impl State {
     /// Returns whether a quorum of the group's voters is reachable. Uses the planned voters if this
     /// node is not in the group.
     pub(super) fn has_reachable_quorum(&self, group: &GroupState, suspected: &BTreeSet<MemberId>) -> bool {
+        self.has_quorum_of(group, |member| !suspected.contains(&member))
+    }
+
+    /// Like [`Self::has_reachable_quorum`], with a predicate that is called only for the voters.
+    pub(super) fn has_quorum_of(&self, group: &GroupState, is_reachable: impl Fn(MemberId) -> bool) -> bool {
         let planned = self.plan.order(group.id());
-        let is_reachable = |member: MemberId| !suspected.contains(&member);
         if group.members.nodes.contains_key(&self.local_id) || planned.is_empty() {
             return group.voters.reached_by_majority(is_reachable);
         }

@@ -20,7 +20,7 @@ use atoll_core::model::results::{
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ObjectRowReader, ReadError, StoredRows, scan};
 
-use crate::partition::reading::PartitionFilter;
+use crate::partition::reading::{PartitionFilter, scan_names};
 use crate::partition::search::{CandidateSource, Searcher};
 
 /// Executes a query on the objects of a bucket. A search scans the bucket: use [`Searcher::run`] to
@@ -246,11 +246,7 @@ impl Lister<'_> {
                 Some(skip_past) => NameKey::range_after_prefix(&requested, &skip_past),
                 None => NameKey::range(&requested),
             };
-            scan(self.store, Family::Names, &range, |key, value| {
-                let NameKey(record) = NameKey::decode(key)?;
-                if !self.includes(&record) {
-                    return Ok(ControlFlow::Continue(()));
-                }
+            scan_names(self.store, range, self.filter, |record, value| {
                 if page.entries.len() == listing.limit {
                     page.next = page.entries.last().map(|last| last.position.clone());
                     return Ok(ControlFlow::Break(()));

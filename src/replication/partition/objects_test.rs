@@ -13,7 +13,7 @@ use atoll_core::model::records::Version;
 use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRequest};
 use atoll_core::model::results::ObjectView;
 use atoll_core::model::time::{Hlc, WallTime};
-use atoll_runtime::env::store::Durability;
+use atoll_runtime::env::store::{Durability, WriteSet};
 use atoll_storage::MemoryStore;
 use atoll_storage::partition::{EntryBuilder, SearchIndexGoal};
 use proptest::prelude::*;
@@ -402,4 +402,48 @@ fn upload_query_returns_data_only_for_requested_part() {
         found.eq([(1, &ObjectBytes::default()), (1, &bytes)]),
         "{upload:?}"
     );
+}
+
+#[test]
+fn listing_seeks_past_hash_tags_of_excluded_partitions() {
+    let mut node = Node::new();
+    let partition = |key: &str| partition_of(&bucket(), &Key::new(key).unwrap(), count());
+    let mut keys: Vec<String> = (0..40).map(|number| format!("a{{tag}}{number:02}")).collect();
+    keys.extend((0..8).map(|number| format!("a{{tag~{number}")));
+    for key in &keys {
+        node.put(key, "etag", false);
+    }
+    // A scan that reaches the end of the run fails on this malformed key.
+    let last = RecordId::new(bucket(), RecordType::Object, Key::new("a{tag}39").unwrap());
+    let mut malformed = NameKey::encode(&last);
+    malformed.push(0xff);
+    let mut set = WriteSet::new();
+    set.put(Family::Names, &malformed, b"");
+    node.store.write(&[set], Durability::Synced).unwrap();
+
+    let mut partitions = PartitionSet::all(count());
+    partitions.remove(partition("{tag}"));
+    let listing = ObjectListing {
+        bucket: bucket(),
+        kind: ObjectListingKind::Objects,
+        prefix: String::new(),
+        delimiter: String::new(),
+        after: None,
+        limit: 100,
+    };
+    let page = node.page(
+        Some(PartitionFilter {
+            partitions,
+            count: count(),
+        }),
+        &listing,
+    );
+    let listed: Vec<String> = page
+        .entries
+        .into_iter()
+        .map(|entry| entry.position.name)
+        .collect();
+    keys.retain(|key| partitions.contains(partition(key)));
+    assert!(!keys.is_empty());
+    assert_eq!(listed, keys);
 }

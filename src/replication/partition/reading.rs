@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use atoll_core::format::keys::{KeyRange, Listing, NameKey, RowKey};
 use atoll_core::format::values;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
-use atoll_core::model::partitions::{PartitionSet, partition_of};
+use atoll_core::model::partitions::{PartitionSet, after_hash_tag, partition_of};
 use atoll_core::model::records::rows::{Collection, DropMarker, Row, Summary};
 use atoll_core::model::records::{RecordId, RowId, RowSource as _};
 use atoll_core::model::request::PageRequest;
@@ -207,6 +207,46 @@ impl PartitionFilter {
     }
 }
 
+/// Number of consecutive excluded keys after which a scan seeks past their hash tag. A seek costs
+/// about as much as reading this many keys.
+const EXCLUDED_KEYS_PER_SEEK: usize = 16;
+
+/// Visits the entries of the listing index in `range` that pass `filter`.
+///
+/// Keys that are equal through the end of their hash tag share a partition. The scan seeks past a
+/// run of such keys in an excluded partition, because the run can be much longer than a page.
+pub(super) fn scan_names(
+    store: &dyn Store,
+    mut range: KeyRange,
+    filter: Option<PartitionFilter>,
+    mut visit: impl FnMut(RecordId, &[u8]) -> Result<ControlFlow<()>, ReadError>,
+) -> Result<(), ReadError> {
+    loop {
+        let mut excluded = 0;
+        let mut resume_at = None;
+        scan(store, Family::Names, &range, |key, value| {
+            let NameKey(record) = NameKey::decode(key)?;
+            if filter.as_ref().is_none_or(|filter| filter.contains(&record)) {
+                excluded = 0;
+                return visit(record, value);
+            }
+            excluded += 1;
+            if excluded >= EXCLUDED_KEYS_PER_SEEK
+                && let Some(suffix) = after_hash_tag(record.key.as_str())
+            {
+                let shared = &key[..key.len() - suffix.len()];
+                resume_at = Some(KeyRange::from_prefix(shared.to_vec()).to);
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        match resume_at {
+            Some(from) if from < range.to => range.from = from,
+            _ => return Ok(()),
+        }
+    }
+}
+
 /// Lists the keys of the records of one type that have neither expired nor been dropped.
 pub fn list(
     store: &dyn Store,
@@ -219,16 +259,22 @@ pub fn list(
     let mut keys = Vec::new();
     let mut range = NameKey::range(listing);
     loop {
-        let (entries, is_truncated) =
-            page(store, Family::Names, &range, limit - keys.len(), |key, value| {
-                let NameKey(record) = NameKey::decode(key)?;
-                if filter.is_some_and(|filter| !filter.contains(&record)) {
-                    return Ok(None);
-                }
-                let summary = values::decode_summary(value)?;
-                let transient = matches!(summary, Summary::Transient { .. }).then(|| record.clone());
-                Ok(listed_key(&record, summary, now).map(|listed| ((listed, transient), 0)))
-            })?;
+        let mut entries: Vec<(ListedKey, Option<RecordId>)> = Vec::new();
+        let mut is_truncated = false;
+        let wanted = limit - keys.len();
+        scan_names(store, range, filter, |record, value| {
+            let summary = values::decode_summary(value)?;
+            let is_transient = matches!(summary, Summary::Transient { .. });
+            let Some(listed) = listed_key(&record, summary, now) else {
+                return Ok(ControlFlow::Continue(()));
+            };
+            if entries.len() == wanted {
+                is_truncated = true;
+                return Ok(ControlFlow::Break(()));
+            }
+            entries.push((listed, is_transient.then_some(record)));
+            Ok(ControlFlow::Continue(()))
+        })?;
         let last = entries.last().map(|(listed, _)| listed.key.clone());
         let next = last.filter(|_| is_truncated);
         // Rows are read after the scan, because a visitor must not access the store.

@@ -479,6 +479,7 @@ impl Group {
             | GroupRequest::Install { .. }
             | GroupRequest::FinishSnapshot { .. } => self.receive_snapshot(request).await,
             GroupRequest::ReadIndex
+            | GroupRequest::ReadIndexes(_)
             | GroupRequest::Execute(_)
             | GroupRequest::DrainHome
             | GroupRequest::ResendCommitted

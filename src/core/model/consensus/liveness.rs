@@ -193,6 +193,14 @@ impl Liveness {
         unreachable.map(|(member, _)| *member).collect()
     }
 
+    /// Returns whether [`Self::suspected`] contains `member`, without checking the other peers.
+    #[must_use]
+    pub fn suspects(&self, now: Tick, member: MemberId) -> bool {
+        self.peers
+            .get(&member)
+            .is_some_and(|peer| peer.is_unreachable(now))
+    }
+
     /// Returns the earliest time after `now` at which a peer can be added to [`Self::suspected`],
     /// regardless of future heartbeats. Returns `None` if there are no peers.
     #[must_use]

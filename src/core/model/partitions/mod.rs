@@ -18,5 +18,5 @@ pub mod repair;
 pub use digest::{DigestSum, DigestTree, DigestUpdate, LeafId, RowHasher, combined_root};
 pub use entry::{AgedOutcome, DecidedOutcome, Entry, Redaction, ResyncStep};
 pub use partition_set::{PartitionScope, PartitionSet};
-pub use partitioning::{SYSTEM_PARTITION, are_colocated, hashed_part, partition_of};
+pub use partitioning::{SYSTEM_PARTITION, after_hash_tag, are_colocated, hashed_part, partition_of};
 pub use reconciliation::{Reconciliation, ReplicaRows, reconcile};

@@ -17,13 +17,20 @@ thread_local! {
 /// key is used.
 #[must_use]
 pub fn hashed_part(key: &str) -> &str {
-    let Some(open) = key.find('{') else { return key };
-    let rest = &key[open + 1..];
-    match rest.find('}') {
-        // `> 0`: an empty tag would put all such keys into one partition by accident.
-        Some(close) if close > 0 => &rest[..close],
-        _ => key,
-    }
+    split_at_hash_tag(key).map_or(key, |(tag, _)| tag)
+}
+
+/// Returns the text after a key's hash tag, which does not affect the partition. Returns `None` if
+/// the key has no tag.
+#[must_use]
+pub fn after_hash_tag(key: &str) -> Option<&str> {
+    split_at_hash_tag(key).map(|(_, suffix)| suffix)
+}
+
+fn split_at_hash_tag(key: &str) -> Option<(&str, &str)> {
+    let (_, rest) = key.split_once('{')?;
+    // An empty tag would put all such keys into one partition by accident.
+    rest.split_once('}').filter(|(tag, _)| !tag.is_empty())
 }
 
 /// Returns whether two keys are partitioned by the same text, such as a shared hash tag. Such keys

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use atoll_core::config::{ClusterConfig, StorageOptions};
+use atoll_core::config::ClusterConfig;
 use atoll_core::model::limits;
 
 use crate::campaigns::departures::Departure;
@@ -240,7 +240,7 @@ impl RunParams {
             has_feeds: false,
             uploaders: 0,
             garbage_grace: None,
-            scrub_interval: StorageOptions::default().scrub_interval,
+            scrub_interval: Duration::from_secs(60 * 60),
             churn: None,
             isolation: None,
             rollback: None,

@@ -117,7 +117,9 @@ fn deletion_and_security(bug: Mutation) -> Option<Selection> {
             only(2, 1, &[Feature::Drops])
         }
         Mutation::ExpireByLocalClock => only(1, 1, &[Feature::Lifecycle, Feature::ClockJumps]),
-        Mutation::NoncurrentSinceCreation => only(1, 1, &[Feature::Lifecycle]),
+        Mutation::NoncurrentSinceCreation | Mutation::SkipLifecycleChanges => {
+            only(1, 1, &[Feature::Lifecycle])
+        }
         Mutation::PurgeByLocalClock => only(1, 1, &[Feature::Ttls, Feature::ClockJumps]),
         Mutation::ExpireBySlowClock | Mutation::AccumulateClockSteps => {
             only(1, 1, &[Feature::ClusterClockJumps])

@@ -15,6 +15,7 @@ use atoll_cluster::state::{FencedNodes, NodeTable, RegionTable};
 use atoll_core::config::ClusterConfig;
 use atoll_core::format::Introduction;
 use atoll_core::format::bootstrap::{decode_bootstrap, encode_bootstrap};
+use atoll_core::format::keys::scrub::{ChunkScrub, RowScrub};
 use atoll_core::format::keys::{meta, raft};
 use atoll_core::format::raft::{
     StoredApplied, StoredLogId, StoredMembers, decode_applied, encode_applied, encode_log_id,
@@ -311,7 +312,9 @@ fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
         }
         store.scan(family, b"", &AFTER_ALL_KEYS, &mut |key, _| {
             let is_resync_marker = family == Family::Meta && meta::is_synced_key(key);
-            found = !is_resync_marker && !node_keys.contains(&(family, key));
+            let is_scrub_progress =
+                family == Family::Meta && (key == RowScrub::key() || key == ChunkScrub::key());
+            found = !is_resync_marker && !is_scrub_progress && !node_keys.contains(&(family, key));
             if found {
                 ControlFlow::Break(())
             } else {

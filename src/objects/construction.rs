@@ -7,6 +7,7 @@ use atoll_cluster::{EngineState, component};
 use atoll_coordinator::Coordinator;
 use atoll_core::config::{ClusterConfig, ConfigError, ObjectsOptions};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_replication::maintenance::LifecycleIndexer;
 use atoll_runtime::env::ColdTier;
 use atoll_runtime::supervision::Supervisor;
 use tokio::sync::RwLock;
@@ -161,9 +162,7 @@ impl ObjectLayer {
         let lifecycle = Arc::new(self.lifecycle(cluster.objects.clone()));
         Arc::clone(&lifecycle).start(cluster.objects.lifecycle_interval, supervisor);
         OrphanedUploads::start(lifecycle, Arc::clone(&node.namespaces), supervisor);
-        let chunks = Arc::clone(&node.chunks);
-        let interval = cluster.storage.scrub_interval;
-        ChunkScrubber::start(node.identity.region, chunks, interval, supervisor);
+        ChunkScrubber::start(node, cluster.storage.scrub_interval, supervisor);
         sweeper
     }
 
@@ -208,6 +207,12 @@ impl ObjectLayer {
             admissions: Arc::clone(&node.admissions),
             counters: Arc::clone(&node.counters),
             expirer,
+            indexer: LifecycleIndexer {
+                database: node.database.clone(),
+                groups: Arc::clone(&node.groups),
+                partition_count: node.identity.partitions,
+                handles: Arc::clone(&self.coordinator.handles),
+            },
             options,
             parse_rules: self.parse_rules,
         }

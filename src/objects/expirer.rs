@@ -15,7 +15,7 @@ use atoll_coordinator::routing::ClusterRegions;
 use atoll_core::inject_bug;
 use atoll_core::model::causality::{Consistency, SessionToken};
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
+use atoll_core::model::objects::bucket::{Bucket, ObjectListing, ObjectListingKind, ObjectQuery, Versioning};
 use atoll_core::model::objects::object::upload_part;
 use atoll_core::model::objects::{
     Cause, EventType, ExpirationCandidate, ExpirationRule, ExpiredKind, Notification, ObjectStorage,
@@ -27,7 +27,7 @@ use atoll_core::model::records::rows::ObjectSummary;
 use atoll_core::model::request::{
     Action, Operation, Origin, Precondition, Query, Request, Transaction, WriteRequest,
 };
-use atoll_core::model::results::QueryResult;
+use atoll_core::model::results::{ObjectPage, QueryResult};
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
 
@@ -260,6 +260,25 @@ impl Expirer {
         }
     }
 
+    /// Lists the objects or uploads in `partitions`, which this node must lead.
+    pub(super) async fn list(
+        &self,
+        listing: ObjectListing,
+        partitions: PartitionSet,
+    ) -> Result<ObjectPage, RequestError> {
+        let level = if listing.kind == ObjectListingKind::Uploads {
+            Consistency::LocalQuorum
+        } else {
+            Consistency::Strong
+        };
+        let bucket = listing.bucket.clone();
+        let query = Action::Read(Query::Objects(ObjectQuery::Listing(listing)));
+        let result = self
+            .execute_locally(&bucket, level, query, Some(partitions))
+            .await?;
+        result.into_objects()
+    }
+
     /// Executes a write and returns whether it changed anything.
     async fn execute_write(
         &self,
@@ -299,7 +318,7 @@ impl Expirer {
     /// Executes a request without forwarding it to another region. For `strong` consistency, this
     /// region must be the bucket's home region. If `partitions` is set, a listing runs on this node
     /// and covers only those partitions.
-    pub(super) async fn execute_locally(
+    async fn execute_locally(
         &self,
         bucket: &Namespace,
         level: Consistency,

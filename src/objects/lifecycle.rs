@@ -3,6 +3,9 @@
 //!
 //! Objects are expired by the bucket's home region, and uploads by the region that stores their
 //! records. Within that region, each partition leader handles its keys.
+//!
+//! A walk of a bucket lists its uploads in progress, updates its lifecycle indexes, and evaluates
+//! the objects that are due (decision 0150).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,24 +15,27 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::{GroupTable, NodeIdentity};
 use atoll_core::config::ObjectsOptions;
 use atoll_core::inject_bug;
-use atoll_core::model::causality::Consistency;
-use atoll_core::model::ids::{Namespace, Tenant};
+use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::ids::{Namespace, PartitionId, Tenant};
+use atoll_core::model::namespaces::NamespaceConfiguration;
 use atoll_core::model::objects::bucket::{
-    self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
+    self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, Versioning,
 };
 use atoll_core::model::objects::import::parse_exclusion;
 use atoll_core::model::objects::{
-    Day, ExpirationCandidate, ExpirationRule, ExpiredKind, TransitionMinimum, VersionScanState,
-    common_rule_prefix, is_upload_expired,
+    Day, ExpirationCandidate, ExpirationRule, ExpiredKind, LifecycleRules, TransitionMinimum,
+    VersionScanState, is_upload_expired,
 };
 use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::records::Version;
-use atoll_core::model::request::{Action, Query};
 use atoll_core::model::results::{ListedObject, ObjectPage};
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
+use atoll_replication::maintenance::LifecycleIndexer;
+use atoll_replication::partition::lifecycle_index::DueObjects;
 use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::ClusterClock;
+use atoll_runtime::env::store::Store;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
 use atoll_runtime::telemetry::NodeCounters;
 use futures_util::future::BoxFuture;
@@ -42,13 +48,24 @@ use crate::expirer::{Expirer, ExpiryContext};
 /// are invalid.
 pub(crate) type ParseRules = fn(&str) -> Option<Vec<ExpirationRule>>;
 
+/// The next work of a walk.
+enum Phase {
+    Uploads,
+    /// Finds the partitions whose indexes are outdated.
+    CheckIndexes,
+    UpdateIndexes(VecDeque<PartitionId>),
+    DueObjects(DueObjects),
+    /// Lists every object, because the feature level or a failure rules out the indexes.
+    AllObjects,
+    Done,
+}
+
 /// Progress of a lifecycle scan through one bucket.
 struct Walk {
     bucket: Namespace,
     /// The time at which the rules are evaluated.
     now: WallTime,
-    /// Whether the scan has finished the uploads and moved on to objects.
-    is_at_objects: bool,
+    phase: Phase,
     after: Option<ObjectPosition>,
     previous: Option<VersionScanState>,
     /// Expiration counts, in the order of [`ExpiredKind::ALL`].
@@ -62,7 +79,7 @@ impl Walk {
         Self {
             bucket,
             now,
-            is_at_objects: false,
+            phase: Phase::Uploads,
             after: None,
             previous: None,
             error: None,
@@ -70,9 +87,13 @@ impl Walk {
         }
     }
 
+    fn is_at_objects(&self) -> bool {
+        !matches!(self.phase, Phase::Uploads)
+    }
+
     /// Returns the number of entries of the current page to expire concurrently.
     fn concurrency(&self, expiry: ExpiryContext<'_>) -> usize {
-        if self.is_at_objects && expiry.settings.is_some_and(Bucket::has_object_lock) {
+        if self.is_at_objects() && expiry.settings.is_some_and(Bucket::has_object_lock) {
             limits::CONCURRENT_LOCKED_EXPIRATIONS_MAX
         } else {
             limits::CONCURRENT_EXPIRATIONS_MAX
@@ -82,12 +103,12 @@ impl Walk {
     /// Builds the query for the next page. Only objects whose keys start with `prefix` can expire.
     fn listing(&self, versioning: Versioning, prefix: Option<&str>) -> ObjectListing {
         let kind = match versioning {
-            _ if !self.is_at_objects => ObjectListingKind::Uploads,
+            _ if !self.is_at_objects() => ObjectListingKind::Uploads,
             // An unversioned bucket has only current versions, which the listing index provides.
             Versioning::Off => ObjectListingKind::Objects,
             Versioning::Enabled | Versioning::Suspended => ObjectListingKind::Versions,
         };
-        let prefix = prefix.filter(|_| self.is_at_objects);
+        let prefix = prefix.filter(|_| self.is_at_objects());
         ObjectListing {
             bucket: self.bucket.clone(),
             kind,
@@ -150,6 +171,7 @@ pub struct Lifecycle {
     pub admissions: Arc<Admissions>,
     pub counters: Arc<NodeCounters>,
     pub(crate) expirer: Expirer,
+    pub(crate) indexer: LifecycleIndexer,
     pub(crate) parse_rules: ParseRules,
     pub options: ObjectsOptions,
 }
@@ -169,8 +191,30 @@ impl Lifecycle {
         let buckets = self.namespaces.configured();
         let interval = Some(self.options.lifecycle_interval);
         let on_progress = |done, total| activity.set_progress(done, Some(total));
+        let removed = self.remove_unused_indexes().await;
         self.scan(buckets, self.clock.passed_time(), interval, on_progress)
-            .await
+            .await?;
+        removed.map_err(external)
+    }
+
+    async fn remove_unused_indexes(&self) -> Result<(), RequestError> {
+        let is_needed = |bucket: &Namespace| {
+            let config = self.namespaces.get(bucket);
+            let rules = config
+                .bucket
+                .as_deref()
+                .and_then(|settings| self.rules(settings).ok());
+            rules.is_some_and(|rules| self.applies_to_objects(&config, &rules))
+                && !self.namespaces.is_dropped(bucket)
+        };
+        Box::pin(self.indexer.retain(is_needed)).await
+    }
+
+    /// Returns whether this region currently applies `rules` to the objects of a bucket.
+    fn applies_to_objects(&self, config: &NamespaceConfiguration, rules: &LifecycleRules) -> bool {
+        // An import can still add versions, and would copy the expired versions again.
+        let is_importing = config.bucket.as_deref().and_then(Bucket::import).is_some();
+        config.home_region == Some(self.identity.region) && !is_importing && rules.prefix().is_some()
     }
 
     /// Applies the lifecycle rules of `buckets` at the current time.
@@ -213,7 +257,7 @@ impl Lifecycle {
         walks.start(buckets, now);
         while let Some(mut walk) = walks.pop() {
             let started = Instant::now();
-            let has_more = match self.scan_next_page(&mut walk).await {
+            let has_more = match Box::pin(self.advance(&mut walk)).await {
                 Ok(has_more) => has_more,
                 Err(_) if self.admissions.is_stopping() => return Ok(()),
                 Err(error) => {
@@ -243,7 +287,7 @@ impl Lifecycle {
         last_error.map(external).map_or(Ok(()), Err)
     }
 
-    fn rules(&self, settings: &Bucket) -> Result<(Vec<ExpirationRule>, TransitionMinimum), RequestError> {
+    fn rules(&self, settings: &Bucket) -> Result<Arc<LifecycleRules>, RequestError> {
         let document = settings.documents.get(bucket::LIFECYCLE);
         let rules = document.map_or(Some(Vec::new()), |document| (self.parse_rules)(document));
         let mut rules =
@@ -256,64 +300,146 @@ impl Lifecycle {
             bytes: self.options.transition_min_bytes,
             exempts_archives: size.is_some_and(|size| size == "varies_by_storage_class"),
         };
-        Ok((rules, minimum))
+        Ok(Arc::new(LifecycleRules::new(rules, minimum)))
     }
 
-    /// Applies lifecycle rules to the next page of a bucket's listing. Covers only the partitions
-    /// that this node leads. Returns whether more pages remain.
-    async fn scan_next_page(&self, walk: &mut Walk) -> Result<bool, RequestError> {
+    /// Performs the next step of a walk, and returns whether more steps remain.
+    async fn advance(&self, walk: &mut Walk) -> Result<bool, RequestError> {
         inject_bug!(ExpireByLocalClock, walk.now = self.clock.local_time());
-        // Reload the settings for each page, because they can change during the scan.
+        // Reload the settings for each step, because they can change during the scan.
         let config = self.namespaces.get(&walk.bucket);
-        let is_home = config.home_region == Some(self.identity.region);
-        let partitions = self.identity.partitions.ids();
-        let led: PartitionSet = partitions
-            .filter(|partition| self.groups.leads(*partition))
-            .collect();
-        let is_responsible = (is_home || !walk.is_at_objects) && !led.is_empty();
         // Every bucket has a home region, even after deletion.
-        if !is_responsible || config.home_region.is_none() {
+        if config.home_region.is_none() {
             return Ok(false);
         }
-        let settings = config.bucket.clone().unwrap_or_default();
-        // An import can still add versions, and would copy the expired versions again.
-        if walk.is_at_objects && settings.import().is_some() {
-            return Ok(false);
+        let rules = self.rules(&config.bucket.clone().unwrap_or_default())?;
+        match walk.phase {
+            _ if walk.is_at_objects() && !self.applies_to_objects(&config, &rules) => {
+                walk.phase = Phase::Done
+            }
+            // The previous release would change objects without updating the indexes.
+            Phase::CheckIndexes if self.expirer.peers.levels.active() < FeatureLevel::V3 => {
+                walk.phase = Phase::AllObjects;
+            }
+            Phase::CheckIndexes | Phase::UpdateIndexes(_) => {
+                // Expirations must continue on a full disk, because they free space.
+                if let Err(error) = self.update_indexes(walk, &rules).await {
+                    walk.error = Some(error);
+                    walk.phase = Phase::AllObjects;
+                }
+            }
+            _ => match self.scan_next_page(walk, config.bucket.as_deref(), &rules).await {
+                Ok(true) => {}
+                Ok(false) if walk.is_at_objects() => walk.phase = Phase::Done,
+                Ok(false) => {
+                    walk.after = None;
+                    walk.phase = Phase::CheckIndexes;
+                }
+                // The rules may be different now. The next pass starts over with the new ones.
+                Err(RequestError::BucketChanged) => return Ok(false),
+                Err(error) => return Err(error),
+            },
         }
-        let (rules, minimum) = self.rules(&settings)?;
-        let prefix = common_rule_prefix(&rules);
-        let listing = walk.listing(settings.versioning, prefix);
-        let query = Action::Read(Query::Objects(ObjectQuery::Listing(listing)));
-        let level = if walk.is_at_objects {
-            Consistency::Strong
-        } else {
-            Consistency::LocalQuorum
+        if matches!(walk.phase, Phase::Done) {
+            return walk.error.take().map_or(Ok(false), Err);
+        }
+        Ok(true)
+    }
+
+    fn led_partitions(&self) -> PartitionSet {
+        let partitions = self.identity.partitions.ids();
+        partitions
+            .filter(|partition| self.groups.leads(*partition))
+            .collect()
+    }
+
+    /// Performs one step of updating a bucket's indexes. The last step finds the due objects.
+    async fn update_indexes(&self, walk: &mut Walk, rules: &Arc<LifecycleRules>) -> Result<(), RequestError> {
+        let bucket = self.namespaces.stored_name(&walk.bucket);
+        let Phase::UpdateIndexes(outdated) = &mut walk.phase else {
+            walk.phase = Phase::UpdateIndexes(self.indexer.outdated(&bucket, rules).await?);
+            return Ok(());
         };
-        let is_up_to_date = walk.is_at_objects && self.expirer.catch_up(&walk.bucket).await;
-        let page = self
-            .expirer
-            .execute_locally(&walk.bucket, level, query, Some(led))
-            .await?
-            .into_objects()?;
+        if let Some(partition) = outdated.pop_front() {
+            match self.indexer.advance(partition, &bucket, rules).await {
+                Ok(true) => {}
+                Ok(false) => outdated.push_back(partition),
+                Err(error) if self.groups.leads(partition) => return Err(error),
+                Err(error) => walk.error = Some(error),
+            }
+            return Ok(());
+        }
+        let led = self.led_partitions();
+        let now = walk.now;
+        let open = move |store: &dyn Store| DueObjects::open(store, &bucket, &led, now);
+        let due = self.indexer.database.run(open).await??;
+        walk.phase = due.map_or(Phase::Done, Phase::DueObjects);
+        Ok(())
+    }
+
+    /// Applies lifecycle rules to the next page of uploads or objects. Covers only the partitions
+    /// that this node leads. Returns whether more pages remain.
+    async fn scan_next_page(
+        &self,
+        walk: &mut Walk,
+        settings: Option<&Bucket>,
+        rules: &LifecycleRules,
+    ) -> Result<bool, RequestError> {
+        let led = self.led_partitions();
+        if led.is_empty() {
+            return Ok(false);
+        }
+        let versioning = settings.map_or(Versioning::Off, |settings| settings.versioning);
+        let listing = walk.listing(versioning, rules.prefix());
+        let is_up_to_date = walk.is_at_objects() && self.expirer.catch_up(&walk.bucket).await;
+        let page = match &mut walk.phase {
+            Phase::DueObjects(due) => self.read_due(due, listing, led).await?,
+            _ => self.expirer.list(listing, led).await?,
+        };
+        self.counters.lifecycle_reads.add(page.entries.len() as u64);
         let expiry = ExpiryContext {
-            rules: &rules,
-            minimum,
-            settings: config.bucket.as_deref(),
+            rules: &rules.rules,
+            minimum: rules.minimum,
+            settings,
             is_up_to_date,
             now: walk.now,
         };
-        match self.expire_page(walk, &page, expiry).await {
-            // The rules may be different now. The next pass starts over with the new ones.
-            Err(RequestError::BucketChanged) => return Ok(false),
-            expired => expired?,
-        }
-        let has_more = page.next.is_some() || (!walk.is_at_objects && is_home && prefix.is_some());
-        walk.is_at_objects |= page.next.is_none();
+        self.expire_page(walk, &page, expiry).await?;
         walk.after = page.next;
-        if has_more {
-            return Ok(true);
+        Ok(walk.after.is_some())
+    }
+
+    /// Reads the next page of due objects, with the same consistency as `listing` would have.
+    async fn read_due(
+        &self,
+        due: &mut DueObjects,
+        listing: ObjectListing,
+        led: PartitionSet,
+    ) -> Result<ObjectPage, RequestError> {
+        let generations = || -> Vec<Option<u64>> {
+            led.iter()
+                .map(|partition| self.groups.replica_generation(partition))
+                .collect()
+        };
+        let before = generations();
+        // An empty strong listing confirms that the local replicas have all acknowledged writes.
+        let barrier = ObjectListing {
+            prefix: char::MAX.to_string(),
+            after: None,
+            limit: 1,
+            ..listing
+        };
+        self.expirer.list(barrier, led).await?;
+        let mut cursor = due.clone();
+        let read = move |store: &dyn Store| cursor.next_page(store, &led).map(|page| (cursor, page));
+        let (cursor, page) = self.indexer.database.run(read).await??;
+        if before.contains(&None) || before != generations() {
+            return Err(RequestError::unavailable(
+                "a replica was replaced during the scan",
+            ));
         }
-        walk.error.take().map_or(Ok(false), Err)
+        *due = cursor;
+        Ok(page)
     }
 
     /// Expires a version, or else transitions it. A locked version, for example, is not expired.
@@ -345,7 +471,7 @@ impl Lifecycle {
             Some((owner, _)) => import != Some(owner),
             None => expiry.settings.is_none_or(|bucket| bucket.is_foreign_upload(id)),
         };
-        let has_orphans = !walk.is_at_objects
+        let has_orphans = !walk.is_at_objects()
             && page
                 .entries
                 .iter()

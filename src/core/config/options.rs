@@ -116,9 +116,8 @@ pub struct StorageOptions {
     /// for writes that have not been flushed to SST files. This also limits how much of the
     /// write-ahead log is replayed on restart.
     pub memtable_bytes: u64,
-    /// `scrub_interval_ms`, default 3,600,000 (one hour), 1000 to 2,592,000,000 (30 days): period
-    /// in which a node reads all its rows once to detect silent corruption. If the rows do not fit
-    /// in memory, each pass reads from disk.
+    /// `scrub_interval_ms`, default 1,209,600,000 (14 days), 1000 to 31,536,000,000 (one year):
+    /// period in which a node reads all its rows and object data once to detect silent corruption.
     pub scrub_interval: Duration,
     /// `cold_scrub_period_ms`, default 2,592,000,000 (30 days), 1000 to 315,360,000,000 (ten
     /// years): period in which a region downloads all of its cold data once to detect corruption.
@@ -154,7 +153,7 @@ impl StorageOptions {
             disk_reserve_bytes: table.number("disk_reserve_bytes", MIB..=1024 * TIB, 256 * MIB)?,
             block_cache_bytes: table.number("block_cache_bytes", MIB..=TIB, 64 * MIB)?,
             memtable_bytes: table.number("memtable_bytes", MIB..=16 * GIB, 64 * MIB)?,
-            scrub_interval: table.milliseconds("scrub_interval_ms", 1000..=30 * DAY_MS, HOUR_MS)?,
+            scrub_interval: table.milliseconds("scrub_interval_ms", 1000..=365 * DAY_MS, 14 * DAY_MS)?,
             cold_scrub_period: table.milliseconds(
                 "cold_scrub_period_ms",
                 1000..=3650 * DAY_MS,

@@ -289,7 +289,7 @@ fn option_ranges_are_inclusive() {
         ("storage", "disk_reserve_bytes", 1 << 20, 1 << 50),
         ("storage", "block_cache_bytes", 1 << 20, 1 << 40),
         ("storage", "memtable_bytes", 1 << 20, 16 << 30),
-        ("storage", "scrub_interval_ms", 1000, 2_592_000_000),
+        ("storage", "scrub_interval_ms", 1000, 31_536_000_000),
         ("storage", "purge_interval_ms", 50, 86_400_000),
         ("storage", "conflict_log_retention_ms", 1000, 315_360_000_000),
         ("storage", "idempotency_retention_ms", 1000, 2_592_000_000),

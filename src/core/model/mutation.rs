@@ -345,6 +345,8 @@ pub enum Mutation {
     ExpireByLocalClock,
     /// A noncurrent version's age counts from its creation instead of from its replacement.
     NoncurrentSinceCreation,
+    /// Writes do not mark their objects as changed in the lifecycle index.
+    SkipLifecycleChanges,
     /// A delete marker expires only after every region has made a later write.
     AwaitIdleRegions,
     /// Expired values are hidden, but never purged.

@@ -53,6 +53,8 @@ pub(crate) fn render_objects(
         .counters("lifecycle_expirations", expired);
     page.help("Object versions whose storage class a lifecycle rule has changed")
         .counter("lifecycle_transitions", counters.lifecycle_transitions.get());
+    page.help("Object versions and uploads read to schedule or apply lifecycle rules")
+        .counter("lifecycle_reads", counters.lifecycle_reads.get());
     page.help("Object versions and delete markers copied by imports")
         .counter("import_copied_versions", counters.imported_versions.get());
     page.help("Bytes of object data copied by imports")

@@ -184,7 +184,7 @@ impl Verifier {
             && let Err(reason) = run_maintenance(&self.handles, partition, Maintenance::Repair(repairs)).await
         {
             let region = self.region;
-            tracing::warn!(%region, %partition, %source, %reason, "failed to repair corrupt rows; retrying in the next round");
+            tracing::warn!(%region, %partition, %source, %reason, "failed to repair corrupt rows; retrying later");
             return Vec::new();
         }
         leaves

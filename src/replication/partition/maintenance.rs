@@ -1,14 +1,15 @@
 //! Partition maintenance: resync from other regions, repair, log truncation, and purging of rows
 //! and idempotency records. Each operation is a normal replicated entry, except for repairs and
-//! search index steps, which are local to this node.
+//! index steps, which are local to this node.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
+use std::sync::Arc;
 
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::objects::PackChange;
+use atoll_core::model::objects::{LifecycleRules, PackChange};
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::partitions::repair::{Repair, RowRepair};
 use atoll_core::model::partitions::{AgedOutcome, Redaction, ResyncStep};
@@ -22,6 +23,7 @@ use atoll_storage::partition::{
 use tokio::sync::oneshot;
 
 use crate::partition::engine::PartitionEngine;
+use crate::partition::lifecycle_index::LifecycleIndex;
 
 /// An internal maintenance operation on a partition. Each operation gets its own entry and is never
 /// batched with other work.
@@ -49,6 +51,12 @@ pub enum Maintenance {
     Repair(Vec<Repair>),
     /// Performs one step of building or removing a bucket's search index on this node.
     SearchIndex { bucket: Namespace, is_enabled: bool },
+    /// Performs one step of a bucket's lifecycle index on this node. Removes the index if there are
+    /// no rules.
+    LifecycleIndex {
+        bucket: Namespace,
+        rules: Option<Arc<LifecycleRules>>,
+    },
     /// Changes the pack catalog. Sent only to the system partition.
     ChangePack(Box<PackChange>),
 }
@@ -84,7 +92,13 @@ impl Maintenance {
             Self::ChangePack(change) => builder.change_pack(change)?,
             Self::Repair(repairs) => builder.repair(repairs)?,
             // The replica may have been dropped while the step was queued.
-            Self::SearchIndex { .. } if !engine.is_complete => {}
+            Self::SearchIndex { .. } | Self::LifecycleIndex { .. } if !engine.is_complete => {}
+            Self::LifecycleIndex { bucket, rules } => {
+                let index = LifecycleIndex::new(engine.services.store(), engine.partition, &bucket);
+                let step = index.step(rules.as_deref())?;
+                engine.services.counters.lifecycle_reads.add(step.versions as u64);
+                builder.add_index_step(step.writes);
+            }
             Self::SearchIndex { bucket, is_enabled } => {
                 let goal = if is_enabled {
                     SearchIndexGoal::Built
@@ -118,8 +132,8 @@ pub(super) struct MaintenanceQueue {
     waiting: VecDeque<MaintenanceRequest>,
     /// Pending local repair, which needs no consensus.
     pub(super) repair: Option<MaintenanceRequest>,
-    /// Pending step of a search index, which needs no consensus.
-    search_index: Option<MaintenanceRequest>,
+    /// Pending steps of local indexes, which need no consensus.
+    index_steps: VecDeque<MaintenanceRequest>,
     /// Number of consecutive resync batches that this leader has staged.
     pub(super) staged: u32,
     /// Whether log entries may have shrunk since the next truncation was planned.
@@ -134,23 +148,22 @@ impl MaintenanceQueue {
             self.repair = Some((maintenance, done));
             return;
         }
-        if let Maintenance::SearchIndex { .. } = maintenance {
-            self.search_index = Some((maintenance, done));
-            return;
-        }
+        let queue = match maintenance {
+            Maintenance::SearchIndex { .. } | Maintenance::LifecycleIndex { .. } => &mut self.index_steps,
+            _ => &mut self.waiting,
+        };
         let kind = std::mem::discriminant(&maintenance);
-        self.waiting
-            .retain(|(waiting, _)| std::mem::discriminant(waiting) != kind);
-        self.waiting.push_back((maintenance, done));
+        queue.retain(|(waiting, _)| std::mem::discriminant(waiting) != kind);
+        queue.push_back((maintenance, done));
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.repair.is_none() && self.search_index.is_none()
+        self.waiting.is_empty() && self.repair.is_none() && self.index_steps.is_empty()
     }
 
     /// Returns the next operation that needs no consensus.
     pub(super) fn next_local(&mut self) -> Option<MaintenanceRequest> {
-        self.repair.take().or_else(|| self.search_index.take())
+        self.repair.take().or_else(|| self.index_steps.pop_front())
     }
 
     /// Rejects all queued operations that need consensus.

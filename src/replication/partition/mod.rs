@@ -18,6 +18,7 @@ pub(crate) mod fetch;
 mod group;
 mod handle;
 mod install;
+pub mod lifecycle_index;
 mod mailbox;
 mod maintenance;
 mod message;

@@ -307,74 +307,8 @@ impl Lister<'_> {
             record.record_type = RecordType::Upload;
             self.push_uploads(&rows, &record, after, entries)
         } else {
-            self.push_versions(&rows, &record, after, entries)
+            push_versions(&rows, &record, after, self.listing.limit, entries)
         }
-    }
-
-    fn push_versions(
-        &self,
-        rows: &StoredRows<'_>,
-        record: &RecordId,
-        after: Option<&str>,
-        entries: &mut Vec<ObjectEntry>,
-    ) -> Result<(), ReadError> {
-        let null = null_version();
-        let current = rows.summary(record)?;
-        let row = rows.row(&record.clone().sub_row(null.clone()))?;
-        // The `null` version is ordered among the other versions by its timestamp.
-        let mut unversioned = row.and_then(|row| ObjectSummary::from_row(&null, &row));
-        let after = match (after, &unversioned) {
-            // Clients can pass `null` as the version marker.
-            (Some(NULL_VERSION), Some(unversioned)) => Some(unversioned.sort_key()),
-            (Some(after), _) => {
-                let reader = ObjectRowReader::new(rows, record);
-                SubKey::new(after)
-                    .ok()
-                    .map(|id| reader.resolve(&id))
-                    .transpose()?
-            }
-            (None, _) => None,
-        };
-        unversioned = unversioned.filter(|version| Some(version.sort_key()) > after);
-        let mut push = |summary: ObjectSummary| {
-            let is_current = matches!(&current, Some(Summary::Object(current)) if current.id == summary.id);
-            entries.push(ObjectEntry {
-                position: ObjectPosition {
-                    name: record.key.to_string(),
-                    id: Some(summary.sort_key().to_string()),
-                },
-                item: ListedObject::Version { summary, is_current },
-            });
-            // One extra entry indicates that another page follows.
-            entries.len() > self.listing.limit
-        };
-        let range = RowKey::parts_range(rows.partition, record, after.as_ref().map(SubKey::as_str));
-        let mut is_full = false;
-        scan(self.store, Family::Rows, &range, |key, value| {
-            let part = RowKey::decode(key)?.row.sub_key;
-            let Some(id) = part.filter(|id| *id < null) else {
-                return Ok(ControlFlow::Break(()));
-            };
-            let row = values::decode_row(RecordType::Object, value)?;
-            if let Some(summary) = ObjectSummary::from_row(&id, &row) {
-                let is_next = |version: &mut ObjectSummary| version.sort_key() < summary.sort_key();
-                if let Some(version) = unversioned.take_if(is_next) {
-                    is_full = push(version);
-                }
-                if !is_full {
-                    is_full = push(summary);
-                }
-            }
-            Ok(if is_full {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            })
-        })?;
-        if let Some(unversioned) = unversioned.filter(|_| !is_full) {
-            push(unversioned);
-        }
-        Ok(())
     }
 
     fn push_uploads(
@@ -412,6 +346,90 @@ impl Lister<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the versions of an object that follow `after`, newest first and with their current
+/// storage classes. Stops once `limit` is exceeded.
+pub(super) fn versions_of(
+    rows: &StoredRows<'_>,
+    record: &RecordId,
+    after: Option<&str>,
+    limit: usize,
+) -> Result<Vec<ObjectEntry>, ReadError> {
+    let mut entries = Vec::new();
+    push_versions(rows, record, after, limit, &mut entries)?;
+    for entry in &mut entries {
+        if let ListedObject::Version { summary, .. } = &mut entry.item {
+            summary.storage = ObjectRowReader::new(rows, record).storage(summary)?;
+        }
+    }
+    Ok(entries)
+}
+
+fn push_versions(
+    rows: &StoredRows<'_>,
+    record: &RecordId,
+    after: Option<&str>,
+    limit: usize,
+    entries: &mut Vec<ObjectEntry>,
+) -> Result<(), ReadError> {
+    let null = null_version();
+    let current = rows.summary(record)?;
+    let row = rows.row(&record.clone().sub_row(null.clone()))?;
+    // The `null` version is ordered among the other versions by its timestamp.
+    let mut unversioned = row.and_then(|row| ObjectSummary::from_row(&null, &row));
+    let after = match (after, &unversioned) {
+        // Clients can pass `null` as the version marker.
+        (Some(NULL_VERSION), Some(unversioned)) => Some(unversioned.sort_key()),
+        (Some(after), _) => {
+            let reader = ObjectRowReader::new(rows, record);
+            SubKey::new(after)
+                .ok()
+                .map(|id| reader.resolve(&id))
+                .transpose()?
+        }
+        (None, _) => None,
+    };
+    unversioned = unversioned.filter(|version| Some(version.sort_key()) > after);
+    let mut push = |summary: ObjectSummary| {
+        let is_current = matches!(&current, Some(Summary::Object(current)) if current.id == summary.id);
+        entries.push(ObjectEntry {
+            position: ObjectPosition {
+                name: record.key.to_string(),
+                id: Some(summary.sort_key().to_string()),
+            },
+            item: ListedObject::Version { summary, is_current },
+        });
+        // One extra entry indicates that another page follows.
+        entries.len() > limit
+    };
+    let range = RowKey::parts_range(rows.partition, record, after.as_ref().map(SubKey::as_str));
+    let mut is_full = false;
+    scan(rows.store, Family::Rows, &range, |key, value| {
+        let part = RowKey::decode(key)?.row.sub_key;
+        let Some(id) = part.filter(|id| *id < null) else {
+            return Ok(ControlFlow::Break(()));
+        };
+        let row = values::decode_row(RecordType::Object, value)?;
+        if let Some(summary) = ObjectSummary::from_row(&id, &row) {
+            let is_next = |version: &mut ObjectSummary| version.sort_key() < summary.sort_key();
+            if let Some(version) = unversioned.take_if(is_next) {
+                is_full = push(version);
+            }
+            if !is_full {
+                is_full = push(summary);
+            }
+        }
+        Ok(if is_full {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        })
+    })?;
+    if let Some(unversioned) = unversioned.filter(|_| !is_full) {
+        push(unversioned);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

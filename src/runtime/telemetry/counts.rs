@@ -59,6 +59,8 @@ pub struct NodeCounters {
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
     /// Object versions whose storage class a lifecycle rule has changed.
     pub lifecycle_transitions: Counter,
+    /// Object versions and uploads that were read to schedule or apply lifecycle rules.
+    pub lifecycle_reads: Counter,
     /// Object versions and delete markers that imports have copied.
     pub imported_versions: Counter,
     pub imported_bytes: Counter,

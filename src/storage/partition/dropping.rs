@@ -13,7 +13,7 @@
 
 use atoll_core::format::keys::raft::{self, RaftEntryKey};
 use atoll_core::format::keys::staging::Staged;
-use atoll_core::format::keys::{ConflictLogKey, NameKey, RowKey, purge, search};
+use atoll_core::format::keys::{ConflictLogKey, NameKey, RowKey, lifecycle, purge, search};
 use atoll_core::format::raft::{
     StoredDrop, StoredLogId, StoredVote, decode_drop, decode_entry, decode_log_id, decode_vote, encode_drop,
     encode_vote,
@@ -134,6 +134,8 @@ impl Removal {
         for range in purge::partition_ranges(self.partition) {
             set.delete_range(Family::Meta, &range.from, &range.to);
         }
+        let indexes = lifecycle::partition_range(self.partition);
+        set.delete_range(Family::Search, &indexes.from, &indexes.to);
         // This also deletes the join-in-progress marker.
         remove_staged(&mut set, self.partition, Staged::Rows);
         set

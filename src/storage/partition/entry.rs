@@ -32,6 +32,7 @@ use atoll_core::model::records::{ApplyError, Preparation, RecordId, RowId, Works
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, WriteSet};
 
+use crate::partition::lifecycle_changes::mark_changed_objects;
 use crate::partition::metadata::{put_releases, put_state};
 use crate::partition::outcomes::Outcomes;
 use crate::partition::references::{chunks_with_changed_class, record_releases};
@@ -107,7 +108,7 @@ pub struct EntryBuilder<'a> {
     /// Whether a commit was replayed from the log.
     has_replayed: bool,
     repairs: Repairs,
-    /// Changes to this node's search indexes, which do not count as changes to the partition.
+    /// Changes to this node's local indexes, which do not count as changes to the partition.
     index_writes: WriteSet,
     /// Chunks that may need a replica because of a change to the pack catalog.
     unpacked: Vec<ChunkId>,
@@ -185,6 +186,12 @@ impl<'a> EntryBuilder<'a> {
         self.workspace.apply(&commit.commit, &self.state.lineage)?;
         self.outcomes.merge(&commit.trailer.outcomes)?;
         Ok(self.log(commit)?)
+    }
+
+    /// Adds a step of a lifecycle index, which is local to this node. The entry must contain
+    /// nothing else.
+    pub fn add_index_step(&mut self, writes: WriteSet) {
+        self.index_writes.append(writes);
     }
 
     /// Raises [`PartitionState::lost_incarnation`].
@@ -310,6 +317,7 @@ impl<'a> EntryBuilder<'a> {
         let overlay = workspace.into_overlay();
         let indexes = &self.state.search_indexes;
         SearchIndex(self.rows).update(&mut self.index_writes, indexes, &overlay, &self.repairs.rows)?;
+        mark_changed_objects(self.rows, &mut self.index_writes, &overlay, &self.repairs.rows)?;
         self.unpacked
             .extend(chunks_with_changed_class(self.rows, &overlay)?);
         let resolved = overlay.conflict_outcomes();

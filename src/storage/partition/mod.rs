@@ -7,6 +7,7 @@ mod dropping;
 mod entry;
 mod erasure;
 mod joining;
+mod lifecycle_changes;
 mod load;
 mod log;
 mod log_tail;

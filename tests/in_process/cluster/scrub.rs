@@ -57,6 +57,22 @@ async fn restarted_scrubber_continues_its_round() {
     assert!(handles.scrub.progress().ended_at.is_some());
 }
 
+#[tokio::test(start_paused = true)]
+async fn node_that_restarts_often_completes_its_round() {
+    let builder = TestCluster::builder().region("us", 1).partitions(4);
+    let mut cluster = builder
+        .tables("[storage]\nscrub_interval_ms = 8000")
+        .start()
+        .await;
+    for _ in 0..4 {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        cluster.stop_node("us-1").await;
+        cluster.start_nodes(&["us-1"]).await;
+    }
+    assert!(cluster[0].handles().scrub.progress().ended_at.is_some());
+    cluster.stop().await;
+}
+
 /// Deletes all object rows and adjusts the digest, so that only a comparison detects the loss.
 fn lose_objects(store: &dyn Store) {
     let hasher = RowHasher::default();

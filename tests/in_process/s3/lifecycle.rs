@@ -42,6 +42,14 @@ impl Client {
         expire_all(&self.0, now).await;
     }
 
+    /// Runs a lifecycle pass, and returns the number of versions that it has read.
+    async fn reads_of_pass(&self, days: u64) -> u64 {
+        let reads = &self.0.handles().counters.lifecycle_reads;
+        let before = reads.get();
+        self.run_lifecycle_after(days).await;
+        reads.get() - before
+    }
+
     /// Returns the text of every element called `name` in a listing.
     async fn listed(&self, listing: &str, name: &str) -> Vec<String> {
         let listed = self.call(&format!("GET /photos?{listing}")).await.expect(200);
@@ -325,4 +333,60 @@ async fn abandoned_uploads_expire_with_their_parts() {
     client.run_lifecycle_after(8).await;
     assert!(client.listed("uploads", "UploadId").await.is_empty());
     assert_eq!(client.call(&format!("GET {target}")).await.status, 404);
+}
+
+#[tokio::test(start_paused = true)]
+async fn passes_read_only_changed_and_due_objects() {
+    let client = Client::start().await;
+    // The objects share a partition, so building their index takes several steps.
+    for number in 0..300 {
+        client.put(&format!("PUT /photos/%7Ba%7D{number}"), "hello").await;
+    }
+    let tagged =
+        "<Filter><Tag><Key>keep</Key><Value>no</Value></Tag></Filter><Expiration><Days>1</Days></Expiration>";
+    client
+        .set_rules(&["<Expiration><Days>30</Days></Expiration>", tagged])
+        .await;
+    assert_eq!(client.reads_of_pass(5).await, 300);
+    assert_eq!(client.reads_of_pass(5).await, 0);
+
+    let tags = "<Tagging><TagSet><Tag><Key>keep</Key><Value>no</Value></Tag></TagSet></Tagging>";
+    client.put("PUT /photos/%7Ba%7D7?tagging", tags).await;
+    assert_eq!(client.reads_of_pass(5).await, 2);
+    assert_eq!(client.listed("list-type=2", "Key").await.len(), 299);
+    assert_eq!(client.reads_of_pass(5).await, 0);
+
+    client
+        .set_rules(&["<Expiration><Days>2</Days></Expiration>"])
+        .await;
+    assert_eq!(client.reads_of_pass(5).await, 2 * 299);
+    assert!(client.listed("list-type=2", "Key").await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_version_is_not_read_again_until_its_hold_is_released() {
+    let client = Client::start().await;
+    client.set_versioning("Enabled").await;
+    let lock =
+        "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>";
+    client.put("PUT /photos?object-lock", lock).await;
+    let old = client.put("PUT /photos/k", "one").await;
+    client.put("PUT /photos/k", "two").await;
+    let hold = format!(
+        "PUT /photos/k?legal-hold&versionId={}",
+        old.header("x-amz-version-id")
+    );
+    client
+        .put(&hold, "<LegalHold><Status>ON</Status></LegalHold>")
+        .await;
+    let rule =
+        "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>";
+    client.set_rules(&[rule]).await;
+    assert_eq!(client.reads_of_pass(5).await, 2);
+    assert_eq!(client.reads_of_pass(5).await, 0);
+    client
+        .put(&hold, "<LegalHold><Status>OFF</Status></LegalHold>")
+        .await;
+    client.run_lifecycle_after(5).await;
+    assert_eq!(client.listed("versions", "VersionId").await.len(), 1);
 }

@@ -7,7 +7,7 @@
 //! | posting | `03`, bucket, term, object key | empty |
 //!
 //! A term is an attribute and a value, each escaped and followed by a zero byte. Postings omit the
-//! partition, so a condition is a single range.
+//! partition, so a condition is a single range. Tag `04` belongs to [`super::lifecycle`].
 
 use std::collections::BTreeSet;
 

@@ -223,15 +223,36 @@ impl<'a> ExpirationCandidate<'a> {
 
     /// Returns whether an action for noncurrent versions applies to this version.
     fn is_due(&self, action: NoncurrentExpiration, day: Day, now: WallTime) -> bool {
-        inject_bug!(NoncurrentSinceCreation, {
-            let due = day.midnight_after(self.version.version.hlc.wall(), action.days);
-            return self.newer >= action.retained && self.noncurrent_since.is_some() && due <= now;
-        });
+        self.due_at(action, day).is_some_and(|due| due <= now)
+    }
+
+    /// Returns the time from which an action for noncurrent versions applies to this version.
+    fn due_at(&self, action: NoncurrentExpiration, day: Day) -> Option<WallTime> {
         // `>=`: newer versions already fill the retention count.
-        self.newer >= action.retained
-            && self
-                .noncurrent_since
-                .is_some_and(|since| day.midnight_after(since, action.days) <= now)
+        let since = self.noncurrent_since.filter(|_| self.newer >= action.retained)?;
+        inject_bug!(NoncurrentSinceCreation, {
+            return Some(day.midnight_after(self.version.version.hlc.wall(), action.days));
+        });
+        Some(day.midnight_after(since, action.days))
+    }
+
+    /// Returns every time from which [`Self::is_expired`] or [`Self::transition`] can start to apply.
+    pub(super) fn deadlines(&self, rules: &[ExpirationRule]) -> Vec<WallTime> {
+        let written = self.version.version.hlc.wall();
+        // A delete marker can expire immediately.
+        let mut times = vec![WallTime::default()];
+        for rule in rules.iter().filter(|rule| self.key.starts_with(&rule.prefix)) {
+            let current = rule
+                .transitions
+                .iter()
+                .map(|(when, _)| *when)
+                .chain(rule.expiration);
+            times.extend(current.map(|when| when.expires_at(written, rule.day)));
+            let noncurrent = rule.noncurrent_transitions.iter().map(|(when, _)| *when);
+            let noncurrent = noncurrent.chain(rule.noncurrent_expiration);
+            times.extend(noncurrent.filter_map(|when| self.due_at(when, rule.day)));
+        }
+        times
     }
 
     /// Returns the category under which the version's expiration is counted.
@@ -305,7 +326,7 @@ pub fn earliest_expiration<'a>(
 /// Returns the longest key prefix shared by all rules that expire or transition objects, or `None`
 /// if there are no such rules.
 #[must_use]
-pub fn common_rule_prefix(rules: &[ExpirationRule]) -> Option<&str> {
+pub(super) fn common_rule_prefix(rules: &[ExpirationRule]) -> Option<&str> {
     let rules = rules.iter().filter(|rule| rule.affects_objects());
     let prefixes = rules.map(|rule| rule.prefix.as_str());
     prefixes.reduce(|common, other| {

@@ -15,6 +15,7 @@ pub mod bucket;
 mod chunk;
 pub mod import;
 mod lifecycle;
+mod lifecycle_rules;
 pub mod lock;
 mod missing_chunks;
 mod notification;
@@ -31,8 +32,9 @@ pub mod transfer_window;
 pub use chunk::{Chunk, ChunkId, ChunkOwner, ChunkScope};
 pub use lifecycle::{
     Day, Expiration, ExpirationCandidate, ExpirationRule, ExpiredKind, NoncurrentExpiration,
-    TransitionMinimum, VersionScanState, common_rule_prefix, earliest_expiration, is_upload_expired,
+    TransitionMinimum, VersionScanState, earliest_expiration, is_upload_expired,
 };
+pub use lifecycle_rules::LifecycleRules;
 pub use missing_chunks::{DueChunk, MissingChunks};
 pub use notification::{Cause, EventType, Notification, NotificationRule, RuleKind};
 pub use pack::{

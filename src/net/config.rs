@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_core::model::limits;
-use quinn::{IdleTimeout, TransportConfig, VarInt};
+use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 
 use super::certificates::{CertificateFiles, RELOAD_INTERVAL};
@@ -27,6 +27,10 @@ const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 /// Maximum number of bytes buffered for an incoming connection before its handshake starts.
 /// Handshakes normally start immediately, so the limit only matters during a connection flood.
 const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
+
+/// Largest UDP payload that path MTU discovery tries within a region, where jumbo frames are common.
+/// quinn passes ten packets to the kernel at once, and their total must stay below 64 KiB.
+const JUMBO_PAYLOAD_BYTES: u16 = 6500;
 
 /// Settings for a QUIC endpoint.
 #[derive(Debug, Clone)]
@@ -83,15 +87,20 @@ impl QuicConfig {
             return Err(timeouts_error());
         }
         let idle_timeout = IdleTimeout::try_from(self.idle_timeout).map_err(|_| timeouts_error())?;
+        let mut discovery = MtuDiscoveryConfig::default();
+        discovery.upper_bound(JUMBO_PAYLOAD_BYTES);
+        let mut dialing_in_region = self.transport(idle_timeout, 1);
+        dialing_in_region.mtu_discovery_config(Some(discovery));
         // The only unidirectional stream is the accepting side's handshake confirmation (see
         // `accept`).
         Ok(Transports {
-            dialing: self.transport(idle_timeout, 1),
-            accepting: self.transport(idle_timeout, 0),
+            dialing: Arc::new(self.transport(idle_timeout, 1)),
+            dialing_in_region: Arc::new(dialing_in_region),
+            accepting: Arc::new(self.transport(idle_timeout, 0)),
         })
     }
 
-    fn transport(&self, idle_timeout: IdleTimeout, uni_streams: u32) -> Arc<TransportConfig> {
+    fn transport(&self, idle_timeout: IdleTimeout, uni_streams: u32) -> TransportConfig {
         let mut transport = TransportConfig::default();
         transport
             .max_concurrent_bidi_streams(VarInt::from_u32(limits::STREAMS_PER_CONNECTION_MAX))
@@ -105,14 +114,24 @@ impl QuicConfig {
             .packet_threshold(u32::MAX)
             .datagram_receive_buffer_size(None)
             .congestion_controller_factory(Arc::new(congestion::Factory));
-        Arc::new(transport)
+        transport
     }
 }
 
 /// Transport parameters for outgoing and incoming connections.
 pub(super) struct Transports {
     pub(super) dialing: Arc<TransportConfig>,
+    pub(super) dialing_in_region: Arc<TransportConfig>,
     pub(super) accepting: Arc<TransportConfig>,
+}
+
+/// Returns the settings of a listening endpoint, which accepts jumbo frames.
+pub(super) fn listening_endpoint() -> EndpointConfig {
+    let mut endpoint = EndpointConfig::default();
+    endpoint
+        .max_udp_payload_size(JUMBO_PAYLOAD_BYTES)
+        .expect("the size is valid for UDP");
+    endpoint
 }
 
 /// Limits the incoming connections that are waiting for their handshake to start.

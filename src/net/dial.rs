@@ -112,7 +112,7 @@ impl QuicDialer {
         };
         let connecting = self
             .source_for(address)
-            .connect_with(self.trust.client(), address, &name.dns_name())
+            .connect_with(self.trust.client(name.region), address, &name.dns_name())
             .map_err(|error| connect_error(target, &error))?;
         let map_error = |error: &quinn::ConnectionError| match link_error(error, None) {
             LinkError::TimedOut => unreachable(target, &self.timeout_message(address)),
@@ -154,7 +154,7 @@ impl QuicDialer {
         let _ = resize_buffers(&socket);
         let runtime = quinn::default_runtime()?;
         let endpoint = Endpoint::new(EndpointConfig::default(), None, socket, runtime).ok()?;
-        let connecting = endpoint.connect_with(self.trust.client(), address, &name.dns_name());
+        let connecting = endpoint.connect_with(self.trust.client(name.region), address, &name.dns_name());
         let mut ephemeral = self.ephemeral.lock();
         ephemeral.retain(|endpoint| endpoint.open_connections() > 0);
         ephemeral.push(endpoint);

@@ -13,7 +13,7 @@ use atoll_runtime::env::{
     BandwidthCaps, CloseCode, Connection, CredentialsFn, DialTarget, LinkError, Network, PeerIdentity,
 };
 use atoll_runtime::supervision::{Spec, Supervisor};
-use quinn::{Endpoint, EndpointConfig, VarInt};
+use quinn::{Endpoint, VarInt};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +21,7 @@ use super::accept::HandshakeAcceptor;
 use super::cap::Caps;
 #[cfg(test)]
 use super::certificates::NodeCertificates;
+use super::config::listening_endpoint;
 use super::connection::QuicConnection;
 use super::dial::QuicDialer;
 use super::join::{JoinCall, JoinCalls};
@@ -67,7 +68,7 @@ impl QuicNetwork {
             let local_address = socket.local_addr().map_err(listen_error)?;
             let buffer_warning = enlarge_buffers(&socket);
             let endpoint = Endpoint::new(
-                EndpointConfig::default(),
+                listening_endpoint(),
                 Some(server.clone()),
                 socket,
                 Arc::clone(&runtime),

@@ -434,3 +434,20 @@ async fn canceled_bulk_data_is_not_transmitted() {
     assert_eq!(within(wanted.receiver.receive()).await, Ok(None));
     assert!(pair.accepted.traffic().received_bytes < 2 * FRAME_BYTES as u64);
 }
+
+#[tokio::test]
+async fn jumbo_frames_are_discovered_only_within_a_region() {
+    let cluster = cluster();
+    let acceptor = cluster.bind("eu-west", "eu-west-1");
+    let neighbor = cluster.bind("eu-west", "eu-west-2");
+    let remote = cluster.bind("us-east", "us-east-1");
+    let between_regions = remote.dial_quic(&dial_target(&acceptor)).await.unwrap();
+    let in_region = neighbor.dial_quic(&dial_target(&acceptor)).await.unwrap();
+    within(async {
+        while in_region.quic().stats().path.current_mtu < 6000 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+    assert!(between_regions.quic().stats().path.current_mtu < 1500);
+}

@@ -91,15 +91,20 @@ impl QuicSender {
 #[async_trait]
 impl FrameSender for QuicSender {
     async fn send(&mut self, frame: Bytes) -> Result<(), LinkError> {
-        if frame.len() > limits::FRAME_BYTES_MAX {
+        self.send_prefixed(&[], frame).await
+    }
+
+    async fn send_prefixed(&mut self, prefix: &[u8], payload: Bytes) -> Result<(), LinkError> {
+        let len = prefix.len() + payload.len();
+        if len > limits::FRAME_BYTES_MAX {
             return Err(LinkError::FrameTooLarge {
-                len: frame.len() as u64,
+                len: len as u64,
                 max: limits::FRAME_BYTES_MAX,
             });
         }
         self.flush().await?;
-        let length = u32::try_from(frame.len()).expect("the frame limit fits u32");
-        self.unsent = [Bytes::copy_from_slice(&length.to_le_bytes()), frame];
+        let length = u32::try_from(len).expect("the frame limit fits u32");
+        self.unsent = [Bytes::from([&length.to_le_bytes()[..], prefix].concat()), payload];
         self.flush().await
     }
 

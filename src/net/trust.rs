@@ -7,11 +7,12 @@
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
+use atoll_core::model::ids::RegionId;
 use atoll_runtime::env::{CloseCode, PeerIdentity, TlsCredentialStatus, TrustedCa, error_chain};
 use atoll_runtime::supervision::Supervisor;
 use parking_lot::Mutex;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{ClientConfig, Endpoint, ServerConfig};
+use quinn::{ClientConfig, Endpoint, ServerConfig, TransportConfig};
 use rustls::pki_types::CertificateDer;
 
 use super::certificates::{
@@ -33,6 +34,7 @@ const REVOKED: &str = "the peer's certificate was revoked: issue a new certifica
 /// The certificates in use and the connections that depend on them.
 pub(super) struct Trust {
     config: QuicConfig,
+    dialing_in_region: Arc<TransportConfig>,
     state: Mutex<State>,
 }
 
@@ -75,14 +77,20 @@ impl Trust {
         };
         let trust = Self {
             config: config.clone(),
+            dialing_in_region: config.transports()?.dialing_in_region,
             state: Mutex::new(state),
         };
         Ok((trust, server))
     }
 
-    /// Returns the current configuration for outgoing connections.
-    pub(super) fn client(&self) -> ClientConfig {
-        self.state.lock().client.clone()
+    /// Returns the current configuration for outgoing connections to `region`.
+    pub(super) fn client(&self, region: RegionId) -> ClientConfig {
+        let state = self.state.lock();
+        let mut client = state.client.clone();
+        if region == state.certificates.identity.region {
+            client.transport_config(Arc::clone(&self.dialing_in_region));
+        }
+        client
     }
 
     /// Reads the certificates in use.

@@ -106,10 +106,10 @@ impl PeerRequestHandler for PeerHandler {
     fn handle_peer_request<'a>(
         &'a self,
         from: PeerNode,
-        request: &'a [u8],
+        request: &'a Bytes,
     ) -> BoxFuture<'a, Result<Bytes, DecodeError>> {
         Box::pin(async move {
-            let request = PeerRequest::decode(request)?;
+            let request = PeerRequest::decode_shared(request)?;
             if from.region != self.identity.region {
                 if !request.is_background() {
                     self.counters.cross_region_requests.increment();

@@ -14,6 +14,8 @@ use atoll_crypto::{FrameOpener, FrameSealer, KeyBytes, SingleUseKey};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 
+use crate::digests::{BodyDigest, DigestStage};
+
 fn segment_key(key: &Secret, segment: Segment) -> KeyBytes {
     let salt = [&segment.number.to_be_bytes()[..], &segment.salt].concat();
     key.derive("segment", &salt)
@@ -75,18 +77,18 @@ impl Sealer {
         }
     }
 
-    /// Returns the frames for `body`, and passes the plaintext to `on_data` in order.
+    /// Returns the frames for `body`, and passes the plaintext to `digest` in order.
     pub(super) fn seal<E>(
         self,
         body: impl Stream<Item = Result<Bytes, E>> + Unpin,
-        on_data: impl FnMut(&[u8]),
+        digest: &mut DigestStage<impl BodyDigest>,
     ) -> impl Stream<Item = Result<Bytes, E>> {
-        let state = (Input::new(body), on_data, Some(self.cipher));
-        stream::try_unfold(state, |(mut input, mut on_data, cipher)| async move {
+        let state = (Input::new(body), digest, Some(self.cipher));
+        stream::try_unfold(state, |(mut input, digest, cipher)| async move {
             let Some(mut cipher) = cipher else { return Ok(None) };
             let mut frame = input.read(FRAME_BYTES).await?;
             let has_more = input.fill().await?;
-            on_data(&frame);
+            digest.push_piece(&frame).await;
             let next = if has_more {
                 cipher.seal(&mut frame);
                 Some(cipher)
@@ -94,7 +96,7 @@ impl Sealer {
                 cipher.seal_last(&mut frame);
                 None
             };
-            Ok(Some((Bytes::from(frame), (input, on_data, next))))
+            Ok(Some((Bytes::from(frame), (input, digest, next))))
         })
     }
 }
@@ -222,6 +224,7 @@ impl Opener {
 #[cfg(test)]
 mod tests {
     use atoll_core::model::objects::sse::{Encryption, Envelope};
+    use atoll_runtime::env::blocking::BlockingWork;
     use futures_util::TryStreamExt as _;
 
     use super::*;
@@ -244,7 +247,12 @@ mod tests {
         for (number, part) in (1..).zip(parts) {
             let sealer = Sealer::new(key, number);
             envelope.segments.push(sealer.segment);
-            let frames: Vec<Bytes> = sealer.seal(pieces(part), |_| {}).try_collect().await.unwrap();
+            let mut digest = DigestStage::new(BlockingWork::Inline, ());
+            let frames: Vec<Bytes> = sealer
+                .seal(pieces(part), &mut digest)
+                .try_collect()
+                .await
+                .unwrap();
             stored.extend(frames.concat());
         }
         let version = ObjectVersion {

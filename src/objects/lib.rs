@@ -16,7 +16,7 @@
 //! # Modules
 //!
 //! - Requests: `service`, `upload`, `reservation` (quotas), `frames` (encryption), `records`,
-//!   `read`, `prefetch` and `replicas`.
+//!   `digests`, `read`, `prefetch` and `replicas`.
 //! - Transfers between nodes: `chunks`, `pull`, `pull_queue` and `pull_worker` (decision 0109).
 //! - Packs: `erasure_coding` and `tiering`.
 //! - Garbage collection: `garbage`, `sweep` and `failed_uploads`.
@@ -48,6 +48,7 @@
 
 pub mod chunks;
 mod construction;
+mod digests;
 pub mod erasure_coding;
 mod expirer;
 mod exposure;
@@ -73,6 +74,7 @@ mod tiering;
 mod upload;
 
 pub use construction::ObjectLayer;
+pub use digests::BodyDigest;
 pub(crate) use expirer::Expirer;
 pub(crate) use exposure::ExposureMeter;
 pub(crate) use failed_uploads::FailedUploads;

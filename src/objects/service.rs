@@ -22,10 +22,11 @@ use atoll_runtime::admission::{Admission, Queue};
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_storage::{InDoubt, NodeChunks};
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
 use crate::chunks::LocalChunks;
+use crate::digests::{BodyDigest, DigestStage};
 use crate::frames::{Opener, Sealer};
 use crate::read::ObjectReader;
 use crate::records::RecordExecutor;
@@ -91,26 +92,6 @@ impl Objects {
         to: &UploadDestination<'_>,
         declared_size: Option<u64>,
         body: S,
-        on_data: impl FnMut(&[u8]) + Send,
-        admission: &Admission,
-    ) -> Result<Stored, StoreFailure<E>>
-    where
-        S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
-        E: Send,
-    {
-        self.uploader
-            .store(to, declared_size, UploadEncoding::Plain, body, on_data, admission)
-            .await
-    }
-
-    /// Like [`Self::store`], but encrypts the body if there is a `sealer`. The sizes and the bytes
-    /// passed to `on_data` are those of the plaintext.
-    pub async fn store_sealed<S, E>(
-        &self,
-        to: &UploadDestination<'_>,
-        declared_size: Option<u64>,
-        body: S,
-        sealer: Option<Sealer>,
         mut on_data: impl FnMut(&[u8]) + Send,
         admission: &Admission,
     ) -> Result<Stored, StoreFailure<E>>
@@ -118,29 +99,71 @@ impl Objects {
         S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
         E: Send,
     {
+        let body = body.inspect_ok(move |piece: &Bytes| on_data(piece));
+        let mut no_digest = DigestStage::new(self.local_chunks.database.blocking, ());
+        self.uploader
+            .store(
+                to,
+                declared_size,
+                UploadEncoding::Plain,
+                body,
+                &mut no_digest,
+                admission,
+            )
+            .await
+    }
+
+    /// Like [`Self::store`], but also computes `digest`, and encrypts the body if there is a `sealer`.
+    /// The sizes and the digest are those of the plaintext.
+    pub async fn store_sealed<S, E, D>(
+        &self,
+        to: &UploadDestination<'_>,
+        declared_size: Option<u64>,
+        body: S,
+        sealer: Option<Sealer>,
+        digest: D,
+        admission: &Admission,
+    ) -> Result<(Stored, D), StoreFailure<E>>
+    where
+        S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
+        E: Send,
+        D: BodyDigest,
+    {
+        let blocking = self.local_chunks.database.blocking;
+        let mut digest = DigestStage::new(blocking, digest);
         let Some(sealer) = sealer else {
-            return self.store(to, declared_size, body, on_data, admission).await;
+            let stored = self
+                .uploader
+                .store(
+                    to,
+                    declared_size,
+                    UploadEncoding::Plain,
+                    body,
+                    &mut digest,
+                    admission,
+                )
+                .await?;
+            return Ok((stored, digest.finish().await?));
         };
         let segment = sealer.segment;
-        let mut size = 0;
-        let frames = sealer.seal(body, |bytes: &[u8]| {
-            size += bytes.len() as u64;
-            on_data(bytes);
-        });
-        let frames = frames.boxed();
+        let frames = sealer.seal(body, &mut digest).boxed();
         let declared_size = declared_size.map(sse::sealed_size);
-        let storing = self.uploader.store(
-            to,
-            declared_size,
-            UploadEncoding::Sealed,
-            frames,
-            |_: &[u8]| {},
-            admission,
-        );
-        let mut stored = storing.await?;
-        stored.size = size;
+        let mut no_digest = DigestStage::new(blocking, ());
+        let mut stored = self
+            .uploader
+            .store(
+                to,
+                declared_size,
+                UploadEncoding::Sealed,
+                frames,
+                &mut no_digest,
+                admission,
+            )
+            .await?;
+        let frame_count = stored.size.div_ceil(sse::FRAME_BYTES + sse::TAG_BYTES);
+        stored.size -= frame_count * sse::TAG_BYTES;
         stored.segment = Some(segment);
-        Ok(stored)
+        Ok((stored, digest.finish().await?))
     }
 
     /// Concatenates `parts` into one object with [`Uploader::join`].

@@ -14,24 +14,23 @@ use atoll_core::model::objects::sse::{self, Segment};
 use atoll_core::model::objects::{Chunk, ChunkScope};
 use atoll_core::model::partitions::partition_of;
 use atoll_core::model::{Committed, RequestError, limits};
-use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::admission::{Admission, Permit, Queue};
 use atoll_runtime::env::ChunkPin;
 use atoll_storage::NodeChunks;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use crate::chunks::ChunkReplicator;
+use crate::digests::{BodyDigest, DigestStage};
 use crate::failed_uploads::{FailedUploads, UploadGuard};
 use crate::replicas::ChunkReplicas;
 use crate::reservation::{Reservations, UploadDestination, UploadKind, UploadReservation};
 
 /// Maximum time that an upload waits for a permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes to hash before yielding to other tasks, about 0.1 ms of work.
-const HASH_YIELD_BYTES: usize = 64 * 1024;
 
 /// Uploaded object data, either inline or in chunks that are durable on a majority of the
 /// partition's replicas. The chunks are pinned until this value is dropped, and then retained for
@@ -97,7 +96,7 @@ pub(crate) struct Uploader {
 }
 
 impl Uploader {
-    /// Stores a request body, passing its bytes to `on_data` in order. Dropping the future releases
+    /// Stores a request body, passing its bytes to `digest` in order. Dropping the future releases
     /// the stored chunks.
     ///
     /// The quota is checked against `declared_size` before the body is read. It is checked again
@@ -108,7 +107,7 @@ impl Uploader {
         declared_size: Option<u64>,
         encoding: UploadEncoding,
         mut body: S,
-        mut on_data: impl FnMut(&[u8]) + Send,
+        digest: &mut DigestStage<impl BodyDigest>,
         admission: &Admission,
     ) -> Result<Stored, StoreFailure<E>>
     where
@@ -127,7 +126,7 @@ impl Uploader {
             Some(size) => upload.reserve(to, size).await?,
             None => {}
         }
-        let mut buffer = BytesMut::new();
+        let mut buffer = Vec::<u8>::new();
         let mut size = 0;
         let mut held_permit = None;
         while let Some(piece) = body.next().await {
@@ -143,26 +142,33 @@ impl Uploader {
                 held_permit = Some(permit.map_err(|_| Queue::Uploads.exhausted())?);
             }
             while !piece.is_empty() {
-                let room = HASH_YIELD_BYTES.min(limits::CHUNK_BYTES_MAX - buffer.len());
-                let part = piece.split_to(piece.len().min(room));
-                on_data(&part);
-                buffer.extend_from_slice(&part);
+                let room = limits::CHUNK_BYTES_MAX - buffer.len();
+                if held_permit.is_some() {
+                    // Allocates the chunk once. The permit accounts for the memory.
+                    let buffered = size - piece.len() as u64;
+                    let expected = declared_size.map_or(u64::MAX, |total| total.saturating_sub(buffered));
+                    buffer.reserve_exact(expected.min(room as u64) as usize);
+                }
+                buffer.extend_from_slice(&piece.split_to(piece.len().min(room)));
                 if buffer.len() == limits::CHUNK_BYTES_MAX {
-                    let next = BytesMut::with_capacity(limits::CHUNK_BYTES_MAX);
-                    let full = std::mem::replace(&mut buffer, next);
+                    let full = Bytes::from(std::mem::take(&mut buffer));
                     upload.reserve(to, size).await?;
-                    upload.push(full.freeze()).await?;
-                } else if !piece.is_empty() {
+                    upload.push(full.clone()).await?;
+                    digest.push_block(full).await;
+                    // Lets the writes start, even if more of the body has already arrived.
                     yield_now().await;
                 }
             }
         }
+        let rest = Bytes::from(buffer);
         if size <= limits::OBJECT_INLINE_BYTES_MAX as u64 {
-            return Ok(Stored::inline(buffer.freeze()));
+            digest.push_block(rest.clone()).await;
+            return Ok(Stored::inline(rest));
         }
-        if !buffer.is_empty() {
+        if !rest.is_empty() {
             upload.reserve(to, size).await?;
-            upload.push(buffer.freeze()).await?;
+            upload.push(rest.clone()).await?;
+            digest.push_block(rest).await;
         }
         upload.flush().await?;
         upload.check_time(started_at.elapsed())?;
@@ -289,11 +295,8 @@ impl<'a> Upload<'a> {
     }
 
     async fn store(&mut self, bytes: Bytes) -> Result<(), RequestError> {
-        if self.in_flight.len() == limits::UPLOAD_CHUNKS_MAX {
-            self.flush_oldest().await?;
-        }
         let len = u32::try_from(bytes.len()).expect("a chunk is at most 1 MiB");
-        let held_permit = self.admission.acquire(Queue::StoredChunks).await;
+        let held_permit = self.next_permit().await?;
         let chunk = self.pinned(bytes);
         let stored = self
             .uploader
@@ -303,11 +306,34 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
+    /// Waits until another chunk may be in flight. The window is wide only while the pool has spare
+    /// permits, so that one upload cannot delay other uploads.
+    async fn next_permit(&mut self) -> Result<Permit, RequestError> {
+        while !self.in_flight.is_empty() {
+            let Some(flushed) = self.flush_oldest().now_or_never() else {
+                break;
+            };
+            flushed?;
+        }
+        while self.in_flight.len() >= limits::UPLOAD_CHUNKS_MAX {
+            if self.in_flight.len() < limits::UPLOAD_WINDOW_CHUNKS_MAX
+                && let Some(permit) = self.admission.try_acquire_spare(Queue::StoredChunks)
+            {
+                return Ok(permit);
+            }
+            self.flush_oldest().await?;
+        }
+        Ok(self.admission.acquire(Queue::StoredChunks).await)
+    }
+
+    /// Waits until the oldest in-flight chunk is durable. Cancel safe.
     async fn flush_oldest(&mut self) -> Result<(), RequestError> {
-        if let Some((len, stored)) = self.in_flight.pop_front() {
-            let id = stored.await?;
+        if let Some((len, stored)) = self.in_flight.front_mut() {
+            let len = *len;
+            let result = stored.await;
+            self.in_flight.pop_front();
+            self.extents.push(Extent::Chunk(ChunkRef { id: result?, len }));
             self.reservation.on_written(len.into());
-            self.extents.push(Extent::Chunk(ChunkRef { id, len }));
         }
         Ok(())
     }

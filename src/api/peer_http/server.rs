@@ -41,7 +41,7 @@ impl PeerRequestHandler for EngineApi {
     fn handle_peer_request<'a>(
         &'a self,
         from: PeerNode,
-        sealed: &'a [u8],
+        sealed: &'a Bytes,
     ) -> BoxFuture<'a, Result<Bytes, DecodeError>> {
         Box::pin(async move { Ok(buffered::serve(&self.native, from, sealed).await) })
     }

@@ -76,10 +76,8 @@ async fn request_with_timeout(
 
 /// Sends the request and reads the response. Returns `None` if the peer is still starting.
 async fn exchange(stream: &mut Stream, request: Bytes) -> Result<Option<Bytes>, ConnectionError> {
-    stream
-        .sender
-        .send(Message::StreamRequest(request).encode())
-        .await?;
+    let prefix = Message::stream_request_prefix(&request);
+    stream.sender.send_prefixed(&prefix, request).await?;
     let mut response = BytesMut::new();
     loop {
         match next(stream.receiver.as_mut(), "a response").await? {

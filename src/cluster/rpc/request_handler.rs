@@ -18,7 +18,7 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     fn handle_peer_request<'a>(
         &'a self,
         from: PeerNode,
-        request: &'a [u8],
+        request: &'a Bytes,
     ) -> BoxFuture<'a, Result<Bytes, DecodeError>>;
 
     /// Serves the stream of an HTTP request that another node relays or proxies.
@@ -46,7 +46,7 @@ impl RequestHandlerSlot {
 
     /// Passes an encoded request to the handler. Used for requests on both multiplexed and
     /// dedicated streams.
-    pub async fn execute(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, HandlerError> {
+    pub async fn execute(&self, from: PeerNode, request: &Bytes) -> Result<Bytes, HandlerError> {
         let handler = self
             .0
             .get()

@@ -413,6 +413,12 @@ impl Message {
         codec::encode_versioned(FRAME_FORMAT, self).into()
     }
 
+    /// Returns the bytes that precede `request` in the frame of a [`Self::StreamRequest`].
+    #[must_use]
+    pub fn stream_request_prefix(request: &[u8]) -> Vec<u8> {
+        codec::encode_versioned(FRAME_FORMAT, &(STREAM_REQUEST_TAG, request.len()))
+    }
+
     /// Decodes a frame.
     ///
     /// # Errors

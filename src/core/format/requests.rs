@@ -36,6 +36,8 @@ const REQUEST_FORMAT: u8 = 1;
 const RESPONSE_FORMAT: u8 = 1;
 /// Variant index of [`PeerRequest::Chunks`].
 const CHUNKS_TAG: u8 = 3;
+/// Variant index of [`ChunkRequest::Put`].
+const PUT_TAG: u8 = 2;
 const REQUEST: &str = "a peer request";
 
 /// A request from one node to another.
@@ -222,6 +224,19 @@ impl PeerRequest {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::encode_versioned(REQUEST_FORMAT, self).into()
+    }
+
+    /// Like [`Self::decode`], but does not copy the data of a [`ChunkRequest::Put`].
+    pub fn decode_shared(bytes: &Bytes) -> Result<Self, DecodeError> {
+        if let [REQUEST_FORMAT, CHUNKS_TAG, PUT_TAG, rest @ ..] = &bytes[..]
+            && let Ok(((scope, len), prefix)) = codec::decode_prefix::<(ChunkScope, usize)>(REQUEST, rest)
+            && len == rest.len() - prefix
+        {
+            let request = ChunkRequest::Put(scope, bytes.slice(bytes.len() - len..));
+            check_chunks(&request)?;
+            return Ok(Self::Chunks(request));
+        }
+        Self::decode(bytes)
     }
 
     /// Decodes the output of [`Self::encode`] and validates it like a client's HTTP request.

@@ -356,6 +356,23 @@ fn largest_batch_fits_in_peer_request() {
 }
 
 #[test]
+fn uploaded_chunk_is_framed_and_decoded_without_a_copy() {
+    use crate::format::Message;
+
+    for len in [1, 300, limits::CHUNK_BYTES_MAX, limits::CHUNK_BYTES_MAX + 1] {
+        let encoded =
+            PeerRequest::Chunks(ChunkRequest::Put(ChunkScope::default(), vec![7; len].into())).encode();
+        let shared = PeerRequest::decode_shared(&encoded);
+        assert!(shared == PeerRequest::decode(&encoded));
+        if let Ok(PeerRequest::Chunks(ChunkRequest::Put(_, data))) = shared {
+            assert!(encoded.as_ptr_range().contains(&data.as_ptr()));
+        }
+        let frame = [&Message::stream_request_prefix(&encoded)[..], &encoded[..]].concat();
+        assert!(frame == Message::StreamRequest(encoded).encode());
+    }
+}
+
+#[test]
 fn chunk_request_limits_are_enforced() {
     let decoded = |request| PeerRequest::decode(&PeerRequest::Chunks(request).encode());
     let ids = |count| vec![ChunkId::in_default_scope(b"x"); count];

@@ -34,6 +34,9 @@ const LOCAL_WINDOW_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// A window so large that quinn does not pace. Reported only while the real window has room.
 const UNPACED_WINDOW_BYTES: u64 = 1 << 32;
 
+/// Smallest window, in packets. The model's own minimum is less than one jumbo frame.
+const WINDOW_PACKETS_MIN: u64 = 3;
+
 /// Creates the congestion controller of each network path.
 pub(super) struct Factory;
 
@@ -44,6 +47,7 @@ impl ControllerFactory for Factory {
             window: Window::new(now, since_epoch),
             cubic: Cubic::new(Arc::default(), now, mtu),
             is_local: false,
+            mtu,
         })
     }
 }
@@ -53,6 +57,7 @@ struct PathController {
     window: Window,
     cubic: Cubic,
     is_local: bool,
+    mtu: u16,
 }
 
 impl Controller for PathController {
@@ -90,6 +95,7 @@ impl Controller for PathController {
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
+        self.mtu = mtu;
         self.cubic.on_mtu_update(mtu);
     }
 
@@ -99,7 +105,7 @@ impl Controller for PathController {
         } else if self.is_local {
             self.window.bytes().max(self.cubic.window())
         } else {
-            self.window.bytes()
+            self.window.bytes().max(WINDOW_PACKETS_MIN * u64::from(self.mtu))
         }
     }
 

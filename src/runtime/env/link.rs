@@ -193,6 +193,15 @@ pub trait FrameSender: Send {
     /// Fails if the stream or connection is closed.
     async fn send(&mut self, frame: Bytes) -> Result<(), LinkError>;
 
+    /// Like [`Self::send`], for a frame that consists of a short `prefix` and `payload`. Lets a
+    /// transport avoid copying the payload.
+    ///
+    /// # Errors
+    /// Fails if the stream or connection is closed.
+    async fn send_prefixed(&mut self, prefix: &[u8], payload: Bytes) -> Result<(), LinkError> {
+        self.send([prefix, &payload[..]].concat().into()).await
+    }
+
     /// Sets the priority of this direction of the stream. The peer's sender is not affected.
     fn set_priority(&mut self, _priority: Priority) {}
 }

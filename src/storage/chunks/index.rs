@@ -1,7 +1,7 @@
 //! Index of chunk locations and segment usage, kept in the key-value store.
 //!
 //! The index is updated after the segment files are written, without an fsync. Each update contains
-//! chunk locations and the offset up to which the newest segment has been indexed. A crash loses
+//! chunk locations and the offset up to which their segment has been indexed. A crash loses
 //! only the most recent updates, so the remaining index is consistent. Recovery replays the segment
 //! from the stored offset (`recovery.rs`). Only the writer thread modifies the index.
 

@@ -1,13 +1,14 @@
 //! Stores object chunks in append-only segment files, with an index in the store (decision 0036).
 //!
 //! ```text
-//! put, remove ──> queue ──> writer (a thread) ──> segment, then index
+//! put, remove ──> queue ──> writer (a thread) ──> one segment per disk, then index
 //! get, has ─────> reader ──────────────────────> index, then segment
 //! ```
 //!
 //! Invariant 23 (docs/internals/invariants.md): once a put returns, the chunk stays intact until
 //! a removal that starts later. Only recovery may depend on how chunks are referenced.
 
+mod appender;
 mod check;
 mod index;
 #[cfg(any(test, feature = "testing"))]
@@ -20,6 +21,8 @@ mod segment;
 mod stalls;
 mod writer;
 
+#[cfg(test)]
+mod appender_test;
 #[cfg(test)]
 pub(super) mod conformance;
 
@@ -47,6 +50,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
+use self::appender::Appender;
 use self::index::Index;
 use self::put_clock::PutClock;
 use self::queue::{ChunkWriteQueue, Put};
@@ -122,16 +126,27 @@ impl FileChunks {
         let queue = Arc::new(ChunkWriteQueue::new());
         let pins = Arc::<ChunkPins>::default();
         let operations = Arc::<DiskOperations>::default();
-        let mut writer = SegmentWriter {
+        let appender = Appender {
+            index: Arc::clone(&index),
+            reader: Arc::clone(&reader),
+            queue: Arc::clone(&queue),
             operations: Arc::clone(&operations),
+            clock: clock.clone(),
+            segment_bytes,
+            newest: opened.newest,
+            idle: opened.segments,
+            pending: [].into(),
+            in_flight: Vec::new(),
+            abandoned: Vec::new(),
+            selections: 0,
+        };
+        let mut writer = SegmentWriter {
             index: Arc::clone(&index),
             reader: Arc::clone(&reader),
             pins: Arc::clone(&pins),
             queue: Arc::clone(&queue),
             clock: clock.clone(),
-            segment: opened.segment,
-            newest: opened.newest,
-            segment_bytes,
+            appender,
             generation: Some(generation),
             has_started: false,
             removing: Vec::new(),
@@ -297,6 +312,8 @@ impl FileChunks {
             bytes,
             len,
             moved_from,
+            retries: 0,
+            has_timed_out: false,
             done,
             _permit: permit.expect("the semaphore is never closed"),
         })?;
@@ -388,7 +405,7 @@ impl FileChunks {
         self.run(move |writer| writer.remove_segment(number)).await
     }
 
-    /// Moves chunks to the newest segment.
+    /// Moves chunks to the open segments.
     async fn move_chunks(&self, chunks: &[Located]) -> Result<(), ChunkError> {
         for batch in chunks.chunks(limits::CHUNK_MOVES_MAX) {
             let moving: Vec<_> = batch
@@ -494,6 +511,9 @@ impl ChunkStore for FileChunks {
         // other segments.
         if segments.is_empty() && self.run(SegmentWriter::seal_segment_if_mostly_unused).await? {
             segments = self.index.mostly_unused(&corrupt);
+        }
+        if !segments.is_empty() {
+            segments = self.run(|writer| writer.seal(segments)).await?;
         }
         self.compact_segments(segments).await
     }

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use atoll_core::format::ChunkLocation;
+use atoll_core::format::{ChunkLocation, SegmentNumber};
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_runtime::env::store::StoreError;
@@ -17,6 +17,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::appender::FileOutcome;
 use super::writer::SegmentWriter;
 
 /// Number of batches that skip the group commit delay after a delay has collected too few puts.
@@ -32,6 +33,10 @@ pub(super) struct Put {
     /// The chunk's old location, if compaction is moving the chunk. The move is skipped if the
     /// chunk is no longer at that location.
     pub(super) moved_from: Option<ChunkLocation>,
+    /// Number of failed attempts to write the chunk.
+    pub(super) retries: usize,
+    /// Whether an attempt was abandoned because its disk did not respond.
+    pub(super) has_timed_out: bool,
     pub(super) done: oneshot::Sender<Result<(), StoreError>>,
     /// Queue capacity held by this put, released on drop.
     pub(super) _permit: OwnedSemaphorePermit,
@@ -44,11 +49,16 @@ pub(super) type WriterTask = Box<dyn FnOnce(&mut SegmentWriter) + Send>;
 pub(super) enum WorkItem {
     Task(WriterTask),
     Puts(Vec<Put>),
+    /// A file operation on another thread has ended.
+    Outcome(SegmentNumber, FileOutcome),
+    Timeout,
 }
 
 struct QueueState {
     tasks: VecDeque<WriterTask>,
     puts: VecDeque<Put>,
+    /// Ended file operations, at most one per disk.
+    outcomes: VecDeque<(SegmentNumber, FileOutcome)>,
     is_closed: bool,
     /// Target number of puts in the next batch. The batch is delayed until this many puts are
     /// queued or the deadline passes.
@@ -95,6 +105,7 @@ impl ChunkWriteQueue {
             state: Mutex::new(QueueState {
                 tasks: VecDeque::new(),
                 puts: VecDeque::new(),
+                outcomes: VecDeque::new(),
                 is_closed: false,
                 expected: 0,
                 deadline: Instant::now(),
@@ -134,6 +145,20 @@ impl ChunkWriteQueue {
         Ok(())
     }
 
+    /// Reports the end of a file operation, even if the queue is closed.
+    pub(super) fn push_outcome(&self, number: SegmentNumber, outcome: FileOutcome) {
+        self.state.lock().outcomes.push_back((number, outcome));
+        self.arrived.notify_one();
+    }
+
+    /// Blocks until a file operation ends or `timeout` passes.
+    pub(super) fn wait_for_outcome(&self, timeout: Duration) -> Option<(SegmentNumber, FileOutcome)> {
+        let mut state = self.state.lock();
+        self.arrived
+            .wait_while_for(&mut state, |state| state.outcomes.is_empty(), timeout);
+        state.outcomes.pop_front()
+    }
+
     /// Stops accepting work.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
@@ -151,9 +176,12 @@ impl ChunkWriteQueue {
     }
 
     /// Blocks until work is ready. Returns `None` once the queue is closed and empty.
-    pub(super) fn wait(&self) -> Option<WorkItem> {
+    pub(super) fn wait(&self, timeout: Option<Duration>) -> Option<WorkItem> {
         let mut state = self.state.lock();
         loop {
+            if let Some((number, outcome)) = state.outcomes.pop_front() {
+                return Some(WorkItem::Outcome(number, outcome));
+            }
             if let Some(task) = state.tasks.pop_front() {
                 return Some(WorkItem::Task(task));
             }
@@ -161,7 +189,13 @@ impl ChunkWriteQueue {
                 if state.is_closed {
                     return None;
                 }
-                self.arrived.wait(&mut state);
+                let Some(timeout) = timeout else {
+                    self.arrived.wait(&mut state);
+                    continue;
+                };
+                if self.arrived.wait_for(&mut state, timeout).timed_out() {
+                    return Some(WorkItem::Timeout);
+                }
             } else if state.is_gathering() {
                 let deadline = state.deadline;
                 self.arrived.wait_until(&mut state, deadline);
@@ -200,6 +234,8 @@ mod tests {
             bytes: Bytes::from(vec![0; len]),
             len: 0,
             moved_from: None,
+            retries: 0,
+            has_timed_out: false,
             done: oneshot::channel().0,
             _permit: semaphore.try_acquire_owned().unwrap(),
         });
@@ -207,9 +243,9 @@ mod tests {
     }
 
     fn next(queue: &ChunkWriteQueue) -> usize {
-        match queue.wait() {
+        match queue.wait(None) {
             Some(WorkItem::Puts(puts)) => puts.len(),
-            Some(WorkItem::Task(_)) => panic!("no task was queued"),
+            Some(_) => panic!("only puts were queued"),
             None => 0,
         }
     }

@@ -28,8 +28,8 @@ pub(super) struct Opened {
     pub(super) index: Index,
     /// Highest segment number in use.
     pub(super) newest: SegmentNumber,
-    /// The newest segment, if it can be appended to.
-    pub(super) segment: Option<OpenSegment>,
+    /// The newest segment of each disk, if it can be appended to.
+    pub(super) segments: Vec<OpenSegment>,
 }
 
 pub(super) fn open(
@@ -47,18 +47,23 @@ pub(super) fn open(
             "chunk segment files are missing"
         );
     }
+    let mut tails = BTreeMap::new();
+    for (number, used) in index.segments() {
+        if let Some(disk) = index.disk_of(number) {
+            tails.insert(index.directory(&disk), (disk, number, used.end));
+        }
+    }
     // The first write after encryption was enabled starts a new segment.
-    let is_appendable = index.cipher_of(newest).is_some() == index.cipher.is_some();
-    let tail = index.disk_of(newest).zip(index.segments().get(&newest).copied());
-    let segment = tail.filter(|_| is_appendable).and_then(|(disk, used)| {
-        let directory = index.directory(&disk);
-        // If the disk is read-only, the next write starts a segment on another disk.
-        OpenSegment::open(disk, &directory, newest, used.end).ok()
-    });
+    tails.retain(|_, (_, number, _)| index.cipher_of(*number).is_some() == index.cipher.is_some());
+    // The segment of a read-only disk stays closed.
+    let segments = tails
+        .into_iter()
+        .filter_map(|(directory, (disk, number, end))| OpenSegment::open(disk, &directory, number, end).ok())
+        .collect();
     Ok(Opened {
         index,
         newest,
-        segment,
+        segments,
     })
 }
 
@@ -112,7 +117,7 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
             }
             continue;
         }
-        // An older segment has unindexed records if its disk was missing after a power failure.
+        // Any segment that was open during a power failure can have unindexed records.
         if home.is_none() && used.is_none_or(|used| used.end < bytes) {
             match replay_segment(index, &path, number) {
                 Err(StoreError::Engine { path: file, detail }) if file == path => {
@@ -164,6 +169,8 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
     }
     let known = index.segments().get(&number).copied();
     let size = file.metadata().map_err(failed)?.len();
+    // The append may have ended before its fsync. A read-only disk rejects the call.
+    let _ = file.sync_data();
     let mut end = known.unwrap_or_default().end.max(SegmentHeader::BYTES as u64);
     let mut cipher = index.cipher_of(number);
     if known.is_none() && size > end {
@@ -184,7 +191,7 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
         changes.segment(number).end = end;
         changes.segment(number).is_encrypted = cipher.is_some();
         for _ in 0..limits::CHUNK_BATCH_MAX {
-            let Some((offset, record, bytes)) =
+            let Some((offset, mut record, bytes)) =
                 next_record(&file, end, size, cipher, size).map_err(failed)?
             else {
                 break;
@@ -193,6 +200,10 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
             // lost or rolled back together with the index.
             if let Some((_, references)) = manifest_references(record.id, &bytes) {
                 index.store().write(&[references], Durability::Deferred)?;
+            }
+            // A segment on another disk can have a later record of the same chunk.
+            if let Some(indexed) = changes.location(&record.id)? {
+                record.put_at = record.put_at.max(indexed.put_at);
             }
             changes.add(number, offset, &record)?;
             end = offset + record.record_bytes(cipher.is_some());

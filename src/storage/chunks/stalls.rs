@@ -1,5 +1,6 @@
 //! Detects disk operations that do not return.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -13,17 +14,17 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct DiskOperations(Mutex<Vec<Instant>>);
 
 /// Marks an operation as in flight until it is dropped.
-pub(super) struct DiskOperationGuard<'a> {
-    operations: &'a DiskOperations,
+pub(super) struct DiskOperationGuard {
+    operations: Arc<DiskOperations>,
     started_at: Instant,
 }
 
 impl DiskOperations {
-    pub(super) fn start(&self) -> DiskOperationGuard<'_> {
+    pub(super) fn start(self: &Arc<Self>) -> DiskOperationGuard {
         let started_at = Instant::now();
         self.0.lock().push(started_at);
         DiskOperationGuard {
-            operations: self,
+            operations: Arc::clone(self),
             started_at,
         }
     }
@@ -35,7 +36,7 @@ impl DiskOperations {
     }
 }
 
-impl Drop for DiskOperationGuard<'_> {
+impl Drop for DiskOperationGuard {
     fn drop(&mut self) {
         let mut started = self.operations.0.lock();
         if let Some(index) = started.iter().position(|at| *at == self.started_at) {
@@ -50,7 +51,7 @@ mod tests {
 
     #[test]
     fn completed_operations_do_not_hide_a_hung_operation() {
-        let operations = DiskOperations::default();
+        let operations = Arc::new(DiskOperations::default());
         let hung = operations.start();
         let later = hung.started_at + STALL_TIMEOUT;
         drop(operations.start());

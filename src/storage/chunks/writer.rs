@@ -1,5 +1,5 @@
-//! The single thread that appends to segments and updates their index. It serializes all puts,
-//! removals and moves of a chunk.
+//! The single thread that updates the index of the segments. It serializes all puts, removals and
+//! moves of a chunk.
 //!
 //! A chunk is durable in its segment before it is indexed, and is indexed before the put is
 //! acknowledged.
@@ -11,23 +11,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use atoll_core::format::{ChunkLocation, ChunkSize, RecordHeader, SegmentHeader, SegmentNumber};
-use atoll_core::model::limits;
+use atoll_core::format::{ChunkLocation, RecordHeader, SegmentHeader, SegmentNumber};
 use atoll_core::model::objects::Tier;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Durability, Store, StoreError};
 use atoll_runtime::env::{ChunkPins, IsUsed};
-use bytes::Bytes;
 
-use super::index::{Index, IndexBatch};
+use super::appender::{Appender, FileOutcome, complete};
+use super::index::Index;
 use super::put_clock::PutClock;
-use super::queue::{ChunkWriteQueue, Put, WorkItem};
+use super::queue::{ChunkWriteQueue, WorkItem};
 use super::reader::SegmentReader;
-use super::segment::{self, OpenSegment};
-use super::stalls::DiskOperations;
+use super::segment;
 use super::{Located, recovery};
-use crate::disks::{DataDisk, store_error};
+use crate::disks::store_error;
 
 /// Sets the threshold for sealing the newest segment before it is full. Compacting the segment must
 /// free at least `1 / EARLY_SEAL_DIVISOR` of the size of a full segment.
@@ -36,19 +33,16 @@ const EARLY_SEAL_DIVISOR: u64 = 16;
 /// Minimum garbage for which a nearly empty segment is sealed.
 const NEARLY_EMPTY_BYTES_MIN: u64 = 1024 * 1024;
 
+/// Interval between checks for batches that have timed out, while any batch is in flight.
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(super) struct SegmentWriter {
     pub(super) index: Arc<Index>,
     pub(super) reader: Arc<SegmentReader>,
     pub(super) pins: Arc<ChunkPins>,
     pub(super) queue: Arc<ChunkWriteQueue>,
-    pub(super) operations: Arc<DiskOperations>,
     pub(super) clock: PutClock,
-    /// The segment being appended to. `None` until the first append.
-    pub(super) segment: Option<OpenSegment>,
-    /// The highest segment number in use.
-    pub(super) newest: SegmentNumber,
-    /// Segment size at which a new segment is started.
-    pub(super) segment_bytes: u64,
+    pub(super) appender: Appender,
     /// The store's generation when the index was last loaded. A different generation means that the
     /// store has been reopened since. `None` after a panic.
     pub(super) generation: Option<u64>,
@@ -74,16 +68,27 @@ impl SegmentWriter {
     pub(super) fn run(&mut self) {
         if self.has_started {
             self.generation = None;
-            self.segment = None;
+            self.appender.idle.clear();
             self.scanned.clear();
         }
         self.has_started = true;
-        let operations = Arc::clone(&self.operations);
-        while let Some(work) = self.queue.wait() {
-            let _in_flight = operations.start();
-            match work {
-                WorkItem::Task(task) => task(self),
-                WorkItem::Puts(puts) => self.put(puts),
+        loop {
+            self.dispatch();
+            let timeout = (!self.appender.in_flight.is_empty()).then_some(TIMEOUT_CHECK_INTERVAL);
+            match self.queue.wait(timeout) {
+                Some(WorkItem::Task(task)) => {
+                    while !self.appender.in_flight.is_empty() {
+                        self.wait_for_outcome();
+                    }
+                    let _in_flight = self.appender.operations.start();
+                    task(self);
+                }
+                Some(WorkItem::Puts(puts)) => self.appender.pending.extend(puts),
+                Some(WorkItem::Outcome(number, outcome)) => self.on_outcome(number, outcome),
+                Some(WorkItem::Timeout) => {}
+                // An abandoned append must end before another writer can open its segment.
+                None if self.appender.in_flight.is_empty() && self.appender.abandoned.is_empty() => return,
+                None => self.wait_for_outcome(),
             }
         }
     }
@@ -92,89 +97,31 @@ impl SegmentWriter {
         self.index.store()
     }
 
-    fn put(&mut self, puts: Vec<Put>) {
-        let started = Instant::now();
-        let count = puts.len();
-        let new_bytes = puts
-            .iter()
-            .filter(|put| put.moved_from.is_none())
-            .map(|put| put.bytes.len() as u64)
-            .sum();
-        let ready = self.recover();
-        let space_check = ready.clone().and_then(|()| self.check_space(new_bytes));
-        // Moves are accepted even on a full disk, because compaction frees space.
-        let is_accepted = |put: &Put| space_check.is_ok() || (ready.is_ok() && put.moved_from.is_some());
-        let (accepted, rejected): (Vec<_>, Vec<_>) = puts.into_iter().partition(is_accepted);
-        let mut written = self.write(&accepted);
-        // A failed append closes the segment, so the second attempt can use another disk.
-        if written.is_err() && self.segment.is_none() {
-            written = self.write(&accepted);
-        }
-        self.queue.on_batch_written(count, started.elapsed());
-        // The receivers may have been dropped.
-        for put in accepted {
-            let _ = put.done.send(written.clone());
-        }
-        for put in rejected {
-            let _ = put.done.send(space_check.clone());
+    /// Starts batches until no put is pending or no suitable disk is idle.
+    fn dispatch(&mut self) {
+        self.appender.abandon_overdue(Instant::now());
+        while !self.appender.pending.is_empty() {
+            let _in_flight = self.appender.operations.start();
+            if let Err(error) = self.recover() {
+                complete(self.appender.pending.drain(..), &Err(error));
+            } else if !self.appender.dispatch() {
+                return;
+            }
         }
     }
 
-    /// Checks that some disk has room for `bytes`, and closes the open segment if its disk has not.
-    fn check_space(&mut self, bytes: u64) -> Result<(), StoreError> {
-        let disks = &self.index.disks;
-        if disks.is_data_directory() {
-            return self.store().check_writable(bytes);
+    fn wait_for_outcome(&mut self) {
+        match self.queue.wait_for_outcome(TIMEOUT_CHECK_INTERVAL) {
+            Some((number, outcome)) => self.on_outcome(number, outcome),
+            None => self.appender.abandon_overdue(Instant::now()),
         }
-        // Only the index entries are written to the data directory.
-        self.store().check_writable(1)?;
-        let has_room = |disk: &DataDisk| disk.is_writable() && disk.check_space(bytes).is_ok();
-        if !self
-            .segment
-            .as_ref()
-            .is_some_and(|segment| has_room(&segment.disk))
-        {
-            disks.select(Tier::Hot, bytes, 0)?;
-            self.segment = None;
-        }
-        Ok(())
     }
 
-    fn write(&mut self, puts: &[Put]) -> Result<(), StoreError> {
-        if puts.is_empty() {
-            return Ok(());
+    fn on_outcome(&mut self, number: SegmentNumber, outcome: FileOutcome) {
+        if let Some(batch) = self.appender.take_in_flight(number) {
+            let ready = self.recover();
+            self.appender.finish(batch, outcome, ready);
         }
-        self.start_segment_if_full()?;
-        let now = self.clock.now();
-        let segment = self.segment.as_mut().expect("a segment was opened above");
-        let mut changes = self.index.batch();
-        let mut records = Vec::new();
-        let mut end = segment.end();
-        let cipher = self.index.cipher();
-        for put in puts {
-            let Some(header) = header_for(put, &changes, &self.reader, now)? else {
-                continue;
-            };
-            changes.add(segment.number, end, &header)?;
-            end += header.record_bytes(cipher.is_some());
-            let bytes = header.size.map_or_else(Bytes::new, |_| put.bytes.clone());
-            records.push((header, bytes));
-        }
-        if records.is_empty() {
-            return Ok(());
-        }
-        if let Err(error) = segment.append(&records, cipher) {
-            let is_deleted = error.kind() == ErrorKind::NotFound;
-            let error = if is_deleted {
-                store_error(&segment.disk.path, &error)
-            } else {
-                segment.disk.on_write_error(&error)
-            };
-            self.segment
-                .take_if(|segment| is_deleted || !segment.disk.is_writable());
-            return Err(error);
-        }
-        changes.write(Durability::Deferred)
     }
 
     /// Recovers the store if an index write has failed. The outcome of such a write is unknown
@@ -190,16 +137,6 @@ impl SegmentWriter {
         Ok(())
     }
 
-    fn start_segment_if_full(&mut self) -> Result<(), StoreError> {
-        // `<`: a segment that is exactly at the limit is full.
-        let has_room =
-            |segment: &OpenSegment| segment.end() < self.segment_bytes && segment.disk.is_writable();
-        if self.segment.as_ref().is_some_and(has_room) {
-            return Ok(());
-        }
-        self.start_segment()
-    }
-
     /// Seals the newest segment if most of its space is unused. Returns `true` if the segment was
     /// sealed.
     ///
@@ -207,25 +144,34 @@ impl SegmentWriter {
     /// reclaim the unused space in that segment.
     pub(super) fn seal_segment_if_mostly_unused(&mut self) -> Result<bool, StoreError> {
         self.recover()?;
-        let used = self.index.segments().get(&self.newest).copied();
+        let used = self.index.segments().get(&self.appender.newest).copied();
         let should_seal = used.is_some_and(|used| {
             let unused = used.end.saturating_sub(used.record_bytes());
-            let threshold = self.segment_bytes / EARLY_SEAL_DIVISOR;
+            let threshold = self.appender.segment_bytes / EARLY_SEAL_DIVISOR;
             // A segment whose chunks have all been packed is nearly free to compact.
             let is_nearly_empty = used.record_bytes() * EARLY_SEAL_DIVISOR < unused;
             (used.is_mostly_unused() && unused >= threshold)
                 || (is_nearly_empty && unused >= threshold.min(NEARLY_EMPTY_BYTES_MIN))
         });
         if should_seal {
-            self.start_segment()?;
+            self.appender.seal(vec![self.appender.newest])?;
         }
         Ok(should_seal)
     }
 
-    /// Returns the segments whose files contain anything other than live chunks, after sealing the
-    /// newest segment if it is one of them.
+    /// Returns the segments whose files contain anything other than live chunks, after sealing
+    /// them.
     pub(super) fn seal_segments_with_garbage(&mut self) -> Result<Vec<SegmentNumber>, StoreError> {
         self.recover()?;
+        // An abandoned append could still write a removed chunk.
+        if let Some((_, disk)) = self
+            .appender
+            .abandoned
+            .iter()
+            .find(|(_, disk)| disk.is_readable())
+        {
+            return Err(store_error(&disk.path, &ErrorKind::TimedOut.into()));
+        }
         let mut segments = Vec::new();
         for (number, used) in self.index.segments() {
             // The file size includes the remains of a failed append, which the index omits.
@@ -242,18 +188,17 @@ impl SegmentWriter {
         self.seal(segments)
     }
 
-    /// Starts a new segment if `segments`, which is sorted, includes the newest segment.
+    /// Stops appending to `segments`, and returns the segments that are now sealed.
     pub(super) fn seal(&mut self, segments: Vec<SegmentNumber>) -> Result<Vec<SegmentNumber>, StoreError> {
         self.recover()?;
-        if segments.last() == Some(&self.newest) {
-            self.start_segment()?;
-        }
-        Ok(segments)
+        self.appender.seal(segments)
     }
 
     /// Locates the segments again if a directory or the set of disks has changed. Returns whether
     /// any segment has been lost since the last scan.
     pub(super) fn rescan(&mut self) -> Result<bool, StoreError> {
+        // An open file would keep a failed volume from being unmounted.
+        self.appender.idle.retain(|open| open.disk.is_writable());
         let index = Arc::clone(&self.index);
         let directories: Vec<_> = index
             .disks
@@ -269,39 +214,13 @@ impl SegmentWriter {
             return Ok(false);
         }
         self.recover()?;
-        self.newest = self.newest.max(recovery::scan(&index)?);
+        self.appender.newest = self.appender.newest.max(recovery::scan(&index)?);
         self.scanned = directories;
         let lost = index.lost_segments();
-        self.segment
-            .take_if(|segment| segment.number != self.newest || lost.contains(&segment.number));
+        self.appender.idle.retain(|open| !lost.contains(&open.number));
         let has_lost = !lost.is_subset(&self.lost);
         self.lost = lost;
         Ok(has_lost)
-    }
-
-    fn start_segment(&mut self) -> Result<(), StoreError> {
-        let index = &self.index;
-        let mut number = SegmentNumber(self.newest.0 + 1);
-        let selected = index
-            .disks
-            .select(Tier::Hot, limits::CHUNK_BATCH_BYTES_MAX as u64, number.0.into());
-        let disk = selected.or_else(|_| index.disks.emptiest())?;
-        // A disk that has just returned can have segments that no scan has found yet.
-        while fs::metadata(segment::path(&index.directory(&disk), number))
-            .is_ok_and(|file| file.len() > SegmentHeader::BYTES as u64)
-        {
-            number.0 += 1;
-        }
-        let segment = OpenSegment::create(Arc::clone(&disk), &index.directory(&disk), number)
-            .map_err(|error| disk.on_write_error(&error))?;
-        index.set_disk(number, disk);
-        let mut changes = self.index.batch();
-        changes.segment(number).end = segment.end();
-        // Synced, so that crash recovery has to scan at most one segment.
-        changes.write(Durability::Synced)?;
-        self.newest = number;
-        self.segment = Some(segment);
-        Ok(())
     }
 
     /// Implements [`ChunkStore::remove`](atoll_runtime::env::ChunkStore::remove).
@@ -357,7 +276,7 @@ impl SegmentWriter {
             .is_some_and(|used| used.end > offset);
         let Some(path) = index
             .path(segment)
-            .filter(|_| is_longer && segment != self.newest)
+            .filter(|_| is_longer && self.appender.is_sealed(segment))
         else {
             return Ok(false);
         };
@@ -440,7 +359,7 @@ impl SegmentWriter {
     /// second copy under a new number.
     pub(super) fn evacuate_segment(&self, number: SegmentNumber) -> Result<bool, StoreError> {
         let index = &self.index;
-        let is_open = self.segment.as_ref().is_some_and(|open| open.number == number);
+        let is_open = self.appender.is_open(number);
         let Some(source) = index
             .disk_of(number)
             .filter(|disk| disk.is_draining() && !is_open)
@@ -461,7 +380,7 @@ impl SegmentWriter {
     pub(super) fn remove_segment(&mut self, number: SegmentNumber) -> Result<u64, StoreError> {
         self.recover()?;
         let used = self.index.segments().get(&number).copied();
-        if number == self.newest || used.is_none_or(|used| used.chunks > 0) {
+        if !self.appender.is_sealed(number) || used.is_none_or(|used| used.chunks > 0) {
             return Ok(0);
         }
         let path = self.index.path(number);
@@ -475,34 +394,4 @@ impl SegmentWriter {
             _ => self.index.on_file_deleted(number, bytes).map(|()| bytes),
         }
     }
-}
-
-/// Returns the header of the record to append for `put`. If the chunk is already stored, the record
-/// holds only the new put time instead of the chunk data. Returns `None` for a compaction move
-/// whose chunk is no longer at the source location.
-fn header_for(
-    put: &Put,
-    changes: &IndexBatch<'_>,
-    reader: &SegmentReader,
-    now: WallTime,
-) -> Result<Option<RecordHeader>, StoreError> {
-    let size = ChunkSize {
-        len: put.len,
-        stored_len: u32::try_from(put.bytes.len()).expect("chunks are at most one megabyte"),
-    };
-    let location = changes.location(&put.id)?;
-    let header = |put_at: WallTime, size: Option<ChunkSize>| {
-        Some(RecordHeader {
-            id: put.id,
-            put_at,
-            size,
-        })
-    };
-    let start = |location: &ChunkLocation| (location.segment, location.offset);
-    Ok(match (&put.moved_from, &location) {
-        (None, Some(location)) if !reader.is_corrupt(location) => header(now, None),
-        (None, _) => header(now, Some(size)),
-        (Some(from), Some(location)) if start(from) == start(location) => header(location.put_at, Some(size)),
-        (Some(_), _) => None,
-    })
 }

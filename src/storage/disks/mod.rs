@@ -163,7 +163,7 @@ impl DataDisk {
         Ok(space)
     }
 
-    fn available_bytes(&self) -> u64 {
+    pub(super) fn available_bytes(&self) -> u64 {
         self.status.lock().space.map_or(0, |space| space.available_bytes)
     }
 
@@ -459,6 +459,11 @@ impl Disks {
         disks
     }
 
+    /// Returns the number of disks in any state, including the data directory.
+    pub(super) fn count(&self) -> usize {
+        self.disks.read().len()
+    }
+
     /// Returns whether the data directory is the only disk.
     pub(super) fn is_data_directory(&self) -> bool {
         self.disks.read().len() == 1
@@ -509,7 +514,7 @@ impl Disks {
     }
 
     /// Returns the writable disk with the most free space, for writes that may use the reserve.
-    pub(super) fn emptiest(&self) -> Result<Arc<DataDisk>, StoreError> {
+    fn emptiest(&self) -> Result<Arc<DataDisk>, StoreError> {
         let writable = self.all().into_iter().filter(|disk| disk.is_writable());
         let emptiest = writable.max_by_key(|disk| disk.available_bytes());
         emptiest.ok_or_else(|| self.no_writable_disk())
@@ -533,7 +538,7 @@ impl Disks {
         })
     }
 
-    fn no_writable_disk(&self) -> StoreError {
+    pub(super) fn no_writable_disk(&self) -> StoreError {
         StoreError::Engine {
             path: self.data_root(),
             detail: "every disk for object data has failed or is draining; see `atoll storage status`"

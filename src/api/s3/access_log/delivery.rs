@@ -164,9 +164,8 @@ async fn put(
         kind: UploadKind::Object { keeps_versions },
     };
     let size = body.len() as u64;
-    let mut sums = BodyHasher::new([Algorithm::Crc64Nvme]);
+    let sums = BodyHasher::new([Algorithm::Crc64Nvme]);
     let body = stream::iter([Ok::<_, Infallible>(body)]);
-    let on_data = |bytes: &[u8]| sums.update(bytes);
     let protection = Protection::from_bucket_default(api, (bucket, settings), &admission).await?;
     let stored = api
         .objects
@@ -175,11 +174,11 @@ async fn put(
             Some(size),
             body,
             protection.object_sealer(),
-            on_data,
+            sums,
             &admission,
         )
         .await;
-    let stored = stored.map_err(|failure| match failure {
+    let (stored, sums) = stored.map_err(|failure| match failure {
         StoreFailure::Region(error) => error,
         _ => RequestError::internal("the access log could not be read from memory"),
     })?;

@@ -161,7 +161,7 @@ impl<'a> VersionCopy<'a> {
             part_sizes,
             ..describe(listed, &attributes)
         };
-        let mut verifier = Verifier::new(version.clone(), &attributes.headers);
+        let verifier = Verifier::new(version.clone(), &attributes.headers);
         let to = UploadDestination {
             bucket,
             key: self.key,
@@ -169,16 +169,15 @@ impl<'a> VersionCopy<'a> {
             kind: UploadKind::Restore { keeps_versions },
         };
         let body = Download::new(source, listed.clone(), body, 0..listed.size).into_stream();
-        let on_data = |bytes: &[u8]| verifier.update(bytes);
         let storing: BoxFuture<'_, _> = Box::pin(api.objects.store_sealed(
             &to,
             Some(listed.size),
             body,
             protection.object_sealer(),
-            on_data,
+            verifier,
             admission,
         ));
-        let stored = storing.await.map_err(|failure| match failure {
+        let (stored, verifier) = storing.await.map_err(|failure| match failure {
             StoreFailure::Body(error) => error,
             StoreFailure::Region(error) => error.into(),
             StoreFailure::TooLarge => ImportError::Unusable("the version is too large".to_owned()),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::objects::sse;
+use atoll_objects::BodyDigest;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -108,6 +109,12 @@ pub(super) struct Verified {
     pub(super) checksums: Vec<(String, String)>,
     /// Whether the source had a digest to compare with.
     pub(super) has_matching_digest: bool,
+}
+
+impl BodyDigest for Verifier {
+    fn absorb(&mut self, bytes: &[u8]) {
+        self.update(bytes);
+    }
 }
 
 impl Verifier {

@@ -374,13 +374,10 @@ pub(in crate::s3) async fn upload_copy(
             }
         },
     };
-    let mut sums = BodyHasher::new([writer.algorithm]);
+    let sums = BodyHasher::new([writer.algorithm]);
     let to = writer.destination(call);
     let headers = writer.protection.headers();
-    let stored = copy::store_range(call, &source, &to, range, writer.sealer(), |bytes: &[u8]| {
-        sums.update(bytes);
-    })
-    .await?;
+    let (stored, sums) = copy::store_range(call, &source, &to, range, writer.sealer(), sums).await?;
     let (etag, sums) = writer.commit(call, stored, sums.finish(), None).await?;
     let sums = checksums::to_dto(&sums);
     let output = UploadPartCopyOutput {

@@ -17,7 +17,7 @@ use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::objects::sse::Encryption;
 use atoll_core::model::request::Precondition;
 use atoll_core::model::results::ObjectView;
-use atoll_objects::{Sealer, StoreFailure, Stored, UploadDestination};
+use atoll_objects::{BodyDigest, Sealer, StoreFailure, Stored, UploadDestination};
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{
     Checksum, CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, MetadataDirective,
@@ -136,14 +136,14 @@ const SOURCE_TOO_LARGE: &str =
     "the specified copy source is larger than the maximum allowable size for a copy source: 5368709120";
 
 /// Copies a byte range of the source to a destination.
-pub(in crate::s3) async fn store_range(
+pub(in crate::s3) async fn store_range<D: BodyDigest>(
     call: &Call,
     source: &Source,
     to: &UploadDestination<'_>,
     range: Range<u64>,
     sealer: Option<Sealer>,
-    on_data: impl FnMut(&[u8]) + Send,
-) -> Result<Stored, S3Error> {
+    digest: D,
+) -> Result<(Stored, D), S3Error> {
     let objects = &call.api.objects;
     let size = range.end - range.start;
     let admission = &call.authorized().admission;
@@ -156,7 +156,7 @@ pub(in crate::s3) async fn store_range(
         range,
     )
     .await?;
-    let storing = objects.store_sealed(to, Some(size), bytes, sealer, on_data, admission);
+    let storing = objects.store_sealed(to, Some(size), bytes, sealer, digest, admission);
     storing.await.map_err(|err| match err {
         StoreFailure::Body(err) | StoreFailure::Region(err) => S3Error::from(err),
         StoreFailure::TooLarge => invalid_request(SOURCE_TOO_LARGE),
@@ -300,22 +300,10 @@ async fn store(
     if copy.size > limits::OBJECT_UPLOAD_BYTES_MAX {
         return Err(invalid_request(SOURCE_TOO_LARGE));
     }
-    let mut sums = BodyHasher::new(requested);
-    let update_sums = |bytes: &[u8]| {
-        if requested.is_some() {
-            sums.update(bytes);
-        }
-    };
-    let stored = store_range(
-        call,
-        source,
-        &to,
-        0..copy.size,
-        protection.object_sealer(),
-        update_sums,
-    )
-    .await?;
-    if let Some(algorithm) = requested {
+    let sums = requested.map(|algorithm| BodyHasher::new([algorithm]));
+    let (stored, sums) =
+        store_range(call, source, &to, 0..copy.size, protection.object_sealer(), sums).await?;
+    if let Some((algorithm, sums)) = requested.zip(sums) {
         let mut digests = sums.finish();
         copy.etag = digests.etag();
         copy.checksums = digests.take_stored(algorithm);

@@ -67,7 +67,7 @@ pub(in crate::s3) async fn store<T>(
         .algorithm
         .or(expected.algorithm())
         .unwrap_or(Algorithm::Crc64Nvme);
-    let mut sums = BodyHasher::new(expected.algorithms().chain([chosen]));
+    let sums = BodyHasher::new(expected.algorithms().chain([chosen]));
     let body = body.unwrap_or_else(|| StreamingBlob::from(s3s::Body::empty()));
     let length = declared_length(&request.headers, upload.length);
     let admission = &call.authorized().admission;
@@ -76,10 +76,10 @@ pub(in crate::s3) async fn store<T>(
         length.and_then(|length| u64::try_from(length).ok()),
         body,
         upload.sealer,
-        |bytes: &[u8]| sums.update(bytes),
+        sums,
         admission,
     );
-    let stored = storing.await.map_err(|err| match err {
+    let (stored, sums) = storing.await.map_err(|err| match err {
         StoreFailure::TooLarge => error(
             S3ErrorCode::EntityTooLarge,
             "your proposed upload exceeds the maximum allowed size of 5 GiB: use a multipart upload",

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_objects::BodyDigest;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -342,6 +343,12 @@ pub(in crate::s3) struct BodyHasher {
 pub(in crate::s3) struct BodyDigests {
     pub(in crate::s3) md5: [u8; 16],
     checksums: BTreeMap<Algorithm, String>,
+}
+
+impl BodyDigest for BodyHasher {
+    fn absorb(&mut self, bytes: &[u8]) {
+        self.update(bytes);
+    }
 }
 
 impl BodyHasher {

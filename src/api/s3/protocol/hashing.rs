@@ -4,8 +4,8 @@ use std::hash::Hasher as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use ring::digest::{Context, SHA512};
-use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
+use ring::digest::{Context, SHA256, SHA512};
+use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1};
 use twox_hash::{XxHash3_64, XxHash3_128, XxHash64};
 
 use crate::s3::protocol::checksums::Algorithm;
@@ -17,7 +17,7 @@ pub(in crate::s3) enum Hasher {
     Crc64Nvme(Box<Crc64Nvme>),
     Md5(Md5),
     Sha1(Sha1),
-    Sha256(Sha256),
+    Sha256(Box<Context>),
     Sha512(Box<Context>),
     XxHash64(XxHash64),
     XxHash3(Box<XxHash3_64>),
@@ -32,7 +32,7 @@ impl Hasher {
             Algorithm::Crc64Nvme => Self::Crc64Nvme(Box::default()),
             Algorithm::Md5 => Self::Md5(Md5::default()),
             Algorithm::Sha1 => Self::Sha1(Sha1::default()),
-            Algorithm::Sha256 => Self::Sha256(Sha256::default()),
+            Algorithm::Sha256 => Self::Sha256(Box::new(Context::new(&SHA256))),
             Algorithm::Sha512 => Self::Sha512(Box::new(Context::new(&SHA512))),
             Algorithm::XxHash64 => Self::XxHash64(XxHash64::with_seed(0)),
             Algorithm::XxHash3 => Self::XxHash3(Box::new(XxHash3_64::new())),
@@ -63,7 +63,7 @@ impl Hasher {
             Self::Crc64Nvme(state) => STANDARD.encode(state.finalize()),
             Self::Md5(state) => STANDARD.encode(state.finalize()),
             Self::Sha1(state) => STANDARD.encode(state.finalize()),
-            Self::Sha256(state) => STANDARD.encode(state.finalize()),
+            Self::Sha256(state) => STANDARD.encode(Context::finish(*state)),
             Self::Sha512(state) => STANDARD.encode(Context::finish(*state)),
             Self::XxHash64(state) => STANDARD.encode(state.finish().to_be_bytes()),
             Self::XxHash3(state) => STANDARD.encode(state.finish().to_be_bytes()),

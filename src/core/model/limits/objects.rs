@@ -109,11 +109,14 @@ pub const OBJECT_UPLOAD_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
 /// Maximum number of concurrent uploads larger than [`OBJECT_INLINE_BYTES_MAX`]. Further uploads
 /// wait and are rejected after a timeout. Each upload buffers one chunk, for a total of 256 MiB.
 pub const UPLOADS_MAX: usize = 256;
-/// Maximum number of in-flight chunk writes per upload while the next chunk is received. Pipelining
-/// keeps the disk from waiting for the client.
+/// Number of in-flight chunk writes up to which an upload waits for permits while the next chunk is
+/// received. Pipelining keeps the disk from waiting for the client.
 pub const UPLOAD_CHUNKS_MAX: usize = 3;
+/// Replaces [`UPLOAD_CHUNKS_MAX`] while half of [`STORED_CHUNKS_MAX`] is free. Keeps a dozen disks
+/// busy, or covers 30 ms of replication and fsync at the speed of MD5.
+pub const UPLOAD_WINDOW_CHUNKS_MAX: usize = 16;
 /// Maximum number of in-flight chunk writes across all uploads. Replication to three nodes holds
-/// about four copies of each chunk in memory, for a total of 256 MiB.
+/// up to three copies of each chunk in memory, for a total of 192 MiB.
 pub const STORED_CHUNKS_MAX: usize = 64;
 /// Maximum number of chunks buffered for object downloads, totaling [`RESPONSE_BYTES_MAX`]. Further
 /// reads wait until chunks have been sent.

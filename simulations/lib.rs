@@ -62,7 +62,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Parser};
 
-use crate::campaigns::{handoffs, hubs};
+use crate::campaigns::{growth, handoffs, hubs};
 use crate::runner::campaign::{self, Campaign};
 use crate::runner::{corpus, scenarios};
 
@@ -124,6 +124,9 @@ struct Arguments {
     /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
     #[arg(long, exclusive = true)]
     topologies: bool,
+    /// Grow a region from one node to this many, and check the work per node.
+    #[arg(long, exclusive = true, value_name = "NODES", value_parser = clap::value_parser!(u64).range(4..=100))]
+    growth: Option<u64>,
     /// Count the sequential WAN round trips of bulk deletes and conditional writes.
     #[arg(long, conflicts_with_all = ["seed", "scenario"])]
     round_trips: bool,
@@ -210,6 +213,7 @@ pub fn main() -> ExitCode {
             campaign::replay_seed(&params, bug, arguments.logs, arguments.trace.as_deref())
         }
         None if arguments.topologies => hubs::traffic::compare(),
+        None if arguments.growth.is_some() => arguments.growth.is_some_and(growth::check),
         None if arguments.round_trips => handoffs::round_trips::check(nodes),
         None if arguments.caps => handoffs::caps::check(nodes),
         None if arguments.lookups => {

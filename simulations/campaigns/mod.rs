@@ -1,6 +1,7 @@
 //! Campaigns that target one feature or procedure, each with its own parameters and checks.
 
 pub mod departures;
+pub mod growth;
 pub mod handoffs;
 pub mod hubs;
 pub mod locks;

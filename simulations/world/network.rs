@@ -234,9 +234,18 @@ impl Fabric {
 
     /// Returns the bytes that each node has sent on the connections that still exist.
     pub fn sent_bytes(&self) -> BTreeMap<Site, u64> {
+        self.totals(Wire::sent_bytes)
+    }
+
+    /// Returns the number of frames that each node has sent on the connections that still exist.
+    pub fn sent_frames(&self) -> BTreeMap<Site, u64> {
+        self.totals(Wire::sent_frames)
+    }
+
+    fn totals(&self, counts: fn(&Wire) -> [(Site, u64); 2]) -> BTreeMap<Site, u64> {
         let mut totals = BTreeMap::new();
-        for (site, bytes) in self.live_wires().iter().flat_map(|wire| wire.sent_bytes()) {
-            *totals.entry(site).or_default() += bytes;
+        for (site, count) in self.live_wires().iter().flat_map(|wire| counts(wire)) {
+            *totals.entry(site).or_default() += count;
         }
         totals
     }

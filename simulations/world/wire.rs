@@ -62,6 +62,7 @@ struct State {
     streams_opened: u64,
     /// Total size of the frames that each side has sent.
     sent_bytes: [u64; 2],
+    sent_frames: [u64; 2],
     /// Whether the connection is one hop of a tunnel, or belongs to the engine of a placement.
     is_opaque: bool,
     /// The streams of proxied requests, whose frames are not messages.
@@ -212,6 +213,10 @@ impl Wire {
         [0, 1].map(|side| (self.sites[side], self.lock().sent_bytes[side]))
     }
 
+    pub fn sent_frames(&self) -> [(Site, u64); 2] {
+        [0, 1].map(|side| (self.sites[side], self.lock().sent_frames[side]))
+    }
+
     /// Records a frame sent by `side`, and returns whether the frame opens a lane. The reports in
     /// a tunnel are not the sender's own, and have already been recorded on a direct link.
     fn record(&self, side: usize, stream: u64, frame: &[u8]) -> bool {
@@ -227,6 +232,7 @@ impl Wire {
             );
         }
         state.sent_bytes[side] += frame.len() as u64;
+        state.sent_frames[side] += 1;
         let from = self.sites[side];
         let to = self.sites[1 - side];
         !state.is_opaque

@@ -9,6 +9,7 @@ use std::time::SystemTime;
 use atoll_auth::AuthKey;
 use atoll_core::config::{ClusterConfig, Setting, Settings};
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
+use atoll_core::model::limits;
 use atoll_net::certificates::{CertificateDir, NodeName, OnlineCa, ensure_certificates};
 use atoll_runtime::env::{Entropy as _, SystemClock, SystemEntropy};
 use atoll_services::join::{JoinToken, TokenError};
@@ -47,7 +48,7 @@ pub(super) struct SetupArgs {
     /// Name of a new cluster [default: `atoll-` and a random suffix]
     #[arg(long, value_name = "NAME", env = "ATOLL_CLUSTER")]
     cluster: Option<ClusterName>,
-    /// Number of partitions of a new cluster [default: 64]
+    /// Number of partitions of a new cluster [default: 128]
     #[arg(long, value_name = "N", env = "ATOLL_PARTITIONS")]
     partitions: Option<u32>,
     #[command(flatten)]
@@ -159,13 +160,10 @@ impl SetupArgs {
         let node = self
             .node
             .map_or_else(|| format!("{region}-1").parse::<NodeId>(), Ok)?;
-        let partitions = self
-            .partitions
-            .map(|count| format!("partitions = {count}\n"))
-            .unwrap_or_default();
+        let partitions = self.partitions.unwrap_or(limits::NEW_CLUSTER_PARTITIONS);
         let text = format!(
             "# Created by `atoll serve`. Change settings with `atoll config set`.\n\
-             cluster = \"{cluster}\"\n{partitions}\n\
+             cluster = \"{cluster}\"\npartitions = {partitions}\n\n\
              [https]\nplain_http = \"loopback\"\n\n\
              [[region]]\nid = \"{region}\"\n\n\
              [[region.node]]\n{}",

@@ -142,7 +142,7 @@ impl HealthChecker {
         let mut nodes = self.nodes.views(now);
         nodes.retain(|node| {
             node.last_seen_at
-                .is_some_and(|at| now.millis_since(at) <= silence_ms)
+                .is_some_and(|at| now.millis_since(at) <= silence_ms + node.pause_ms)
         });
         self.nodes.set_reachable_count(nodes.len());
         let clock_error_ms = self.clock.synchronize(

@@ -35,7 +35,7 @@ pub use group_table::{GroupLiveness, GroupTable, GroupView, SuspectedFailures};
 pub use identity::NodeIdentity;
 pub use local_replica::LocalReplica;
 pub use log_watchers::Watch;
-pub use node_table::NodeTable;
+pub use node_table::{ConditionsVersion, NodeTable};
 pub use partition_queue::PartitionQueue;
 pub use partition_table::{PartitionTable, PartitionView, WHOLE_LOG};
 pub use pauses::PauseTable;

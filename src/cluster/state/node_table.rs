@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::{Acknowledgement, HeartbeatNumber, Introduction, NodeHeartbeat};
-use atoll_core::model::consensus::{GroupId, HEARTBEAT_INTERVAL_MS, MemberId, Term, VOTER_LEASE_MS};
+use atoll_core::format::{Acknowledgement, HeartbeatNumber, Introduction, NodeHeartbeat, RepeatedHeartbeat};
+use atoll_core::model::consensus::{
+    GroupId, HEARTBEAT_INTERVAL_MS, HEARTBEAT_PAUSE_MS_MAX, MemberId, Term, VOTER_LEASE_MS,
+};
 use atoll_core::model::health::{ClockOffsets, FailureDetector};
 use atoll_core::model::ids::{Incarnation, NodeId};
 use atoll_core::model::limits;
@@ -19,6 +21,16 @@ use atoll_core::model::time::Tick;
 use atoll_runtime::env::{CloseCode, Connection};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
+
+/// Age at which a health sample is overdue: the longest gap between heartbeats plus one second.
+const SAMPLE_AGE_MS_MAX: u64 = HEARTBEAT_INTERVAL_MS + HEARTBEAT_PAUSE_MS_MAX + 1_000;
+
+/// Identifies a state of another node's conditions, detected losses and backups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConditionsVersion {
+    connection: u64,
+    version: u64,
+}
 
 /// A heartbeat that this node sent and another node has acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +64,8 @@ pub struct NodeView {
     pub incarnation: Option<Incarnation>,
     /// Arrival time of the node's last heartbeat.
     pub(crate) last_seen_at: Option<Tick>,
+    /// The pause that the last heartbeat announced.
+    pub(crate) pause_ms: u64,
     /// Phi accrual suspicion level: a heartbeat gap at least this long has probability 10^-phi.
     /// `None` before the first heartbeat.
     pub phi: Option<f64>,
@@ -76,6 +90,9 @@ struct Inner {
     inbound_count: u64,
     incarnation: Option<Incarnation>,
     last_seen_at: Option<Tick>,
+    pause_ms: u64,
+    /// Arrival time and version of the last health sample on the inbound connection.
+    sample: Option<(Tick, u64)>,
     /// The value of `last_seen_at` at the latest handshake.
     seen_before_handshake: Option<Tick>,
     suspicion: FailureDetector,
@@ -83,6 +100,8 @@ struct Inner {
     clock: ClockOffsets,
     /// Number of the last heartbeat sent on the current connection.
     sent: HeartbeatNumber,
+    /// Number of the last heartbeat acknowledged on the current connection.
+    acknowledged_number: HeartbeatNumber,
     /// Unacknowledged heartbeats on the current connection, oldest first. Holds at most
     /// [`limits::HEARTBEATS_UNACKNOWLEDGED_MAX`].
     unacknowledged: VecDeque<(Tick, Arc<NodeHeartbeat>)>,
@@ -99,11 +118,14 @@ impl Inner {
             inbound_count: 0,
             incarnation: None,
             last_seen_at: None,
+            pause_ms: 0,
+            sample: None,
             seen_before_handshake: None,
             suspicion: FailureDetector::new(HEARTBEAT_INTERVAL_MS),
             last_heartbeat: None,
             clock: ClockOffsets::default(),
             sent: HeartbeatNumber::default(),
+            acknowledged_number: HeartbeatNumber::default(),
             unacknowledged: VecDeque::new(),
             acknowledged: None,
         }
@@ -127,6 +149,7 @@ impl Inner {
             has_inbound: self.inbound.is_some(),
             incarnation: self.incarnation,
             last_seen_at: self.last_seen_at,
+            pause_ms: self.pause_ms,
             phi: self.suspicion.phi(now),
             last_heartbeat: self.last_heartbeat.clone(),
             clock_offset_ms: self.clock.offset_ms(),
@@ -187,7 +210,7 @@ impl NodeTable {
     /// a crashed node stays open for much longer. A node that waits to be added sends no heartbeats.
     pub fn is_unresponsive(&self, node: &NodeId, now: Tick) -> bool {
         self.lock(node).is_some_and(|inner| {
-            let is_overdue = |at| now.millis_since(at) >= VOTER_LEASE_MS;
+            let is_overdue = |at| now.millis_since(at) >= VOTER_LEASE_MS + inner.pause_ms;
             inner.last_seen_at != inner.seen_before_handshake && inner.last_seen_at.is_some_and(is_overdue)
         })
     }
@@ -196,7 +219,7 @@ impl NodeTable {
     pub fn quorum_round_trip_ms(&self, now: Tick) -> u64 {
         let responsive = self.ids().filter(|node| !self.is_unresponsive(node, now));
         let mut times: Vec<Duration> = responsive
-            .filter_map(|node| self.view(&node, now)?.round_trip)
+            .filter_map(|node| Some(self.lock(&node)?.outbound.as_ref()?.round_trip()))
             .collect();
         times.sort_unstable();
         let median = times.get(times.len().saturating_sub(1) / 2);
@@ -253,6 +276,7 @@ impl NodeTable {
             inner.on_handshake(peer);
             self.handshakes.notify();
             inner.sent = HeartbeatNumber::default();
+            inner.acknowledged_number = HeartbeatNumber::default();
             inner.unacknowledged.clear();
             inner.outbound = Some(connection);
         });
@@ -283,6 +307,7 @@ impl NodeTable {
         self.update(&peer.node, |inner| {
             number = inner.inbound_count;
             inner.inbound_count += 1;
+            inner.sample = None;
             inner.on_handshake(peer);
             self.handshakes.notify();
             replaced = inner.inbound.replace(InboundConnection { number, connection });
@@ -334,6 +359,7 @@ impl NodeTable {
             let detail = format!("heartbeat {} was not sent", number.0);
             return Err(DecodeError::new("an acknowledgement", detail));
         }
+        inner.acknowledged_number = number;
         // Drop earlier heartbeats, which this acknowledgment supersedes.
         while let Some((sent_at, heartbeat)) = inner
             .unacknowledged
@@ -360,9 +386,44 @@ impl NodeTable {
             let round_trip_ms = u64::try_from(round_trip_ms).unwrap_or(u64::MAX);
             inner.clock.on_heartbeat(heartbeat.clock, now, round_trip_ms);
             inner.last_seen_at = Some(now);
+            inner.pause_ms = 0;
             inner.suspicion.on_heartbeat(now);
             inner.last_heartbeat = Some(heartbeat);
         });
+    }
+
+    /// Records the additional fields of a repeated heartbeat. Call this after [`Self::on_heartbeat`].
+    pub fn on_repeated(&self, node: &NodeId, now: Tick, repeated: &RepeatedHeartbeat) {
+        self.update(node, |inner| {
+            inner.pause_ms = repeated.pause_ms;
+            inner.suspicion.expect_pause(repeated.pause_ms);
+            if let Some(sample) = &repeated.health {
+                inner.sample = Some((now, sample.conditions_version));
+            }
+        });
+    }
+
+    /// Returns whether a node has acknowledged heartbeat `number` of the current connection, or a
+    /// later heartbeat.
+    pub fn has_acknowledged(&self, node: &NodeId, number: HeartbeatNumber) -> bool {
+        self.lock(node)
+            .is_some_and(|inner| inner.acknowledged_number >= number)
+    }
+
+    /// Returns a node's last heartbeat during the pause that the heartbeat announced.
+    pub fn heartbeat_before_pause(&self, node: &NodeId, now: Tick) -> Option<Arc<NodeHeartbeat>> {
+        let inner = self.lock(node)?;
+        let is_pausing = now.millis_since(inner.last_seen_at?) < inner.pause_ms;
+        inner.last_heartbeat.clone().filter(|_| is_pausing)
+    }
+
+    /// Returns `None` unless the node's heartbeats have carried a recent health sample.
+    pub fn conditions_version(&self, node: &NodeId, now: Tick) -> Option<ConditionsVersion> {
+        let inner = self.lock(node)?;
+        let (received_at, version) = inner.sample?;
+        let connection = inner.inbound_count;
+        (now.millis_since(received_at) < SAMPLE_AGE_MS_MAX)
+            .then_some(ConditionsVersion { connection, version })
     }
 
     fn lock(&self, node: &NodeId) -> Option<MutexGuard<'_, Inner>> {

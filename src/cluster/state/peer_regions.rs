@@ -1,6 +1,7 @@
 //! The region list that this node follows, and the remote regions that it links to.
 
 use std::ops::Deref;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,7 +40,6 @@ pub struct PeerEpoch {
     /// The remote voters, followed by the remote learners.
     regions: Vec<Arc<PeerRegion>>,
     voter_count: usize,
-    next: OnceLock<Box<PeerEpoch>>,
 }
 
 impl PeerEpoch {
@@ -53,7 +53,6 @@ impl PeerEpoch {
             voter_count: regions.partition_point(|peer| list.is_voter(&peer.region())),
             list,
             regions,
-            next: OnceLock::new(),
         }
     }
 
@@ -93,17 +92,42 @@ impl PeerEpoch {
 /// The append-only chain of a region list's epochs since startup. Membership changes are rare, and
 /// keeping old epochs lets requests borrow the current epoch without a lock or a reference count.
 pub struct EpochChain {
-    first: PeerEpoch,
+    /// Block `n` has room for 2^n epochs, so that appending never moves an epoch.
+    blocks: [OnceLock<Vec<OnceLock<PeerEpoch>>>; u32::BITS as usize],
+    /// Number of stored epochs.
+    count: AtomicU32,
     advanced: ChangeNotifier,
 }
 
 impl EpochChain {
+    fn new(first: PeerEpoch) -> Self {
+        let chain = Self {
+            blocks: Default::default(),
+            count: AtomicU32::new(0),
+            advanced: ChangeNotifier::default(),
+        };
+        chain.append(first);
+        chain
+    }
+
+    /// Returns the slot at `position`, which counts from 1.
+    fn slot(&self, position: u32) -> &OnceLock<PeerEpoch> {
+        let block = position.ilog2();
+        let size = 1_u32 << block;
+        let slots = self.blocks[block as usize].get_or_init(|| (0..size).map(|_| OnceLock::new()).collect());
+        &slots[(position - size) as usize]
+    }
+
+    fn append(&self, epoch: PeerEpoch) {
+        let position = self.count.load(Ordering::Acquire) + 1;
+        let is_appended = self.slot(position).set(epoch).is_ok();
+        assert!(is_appended, "epochs must advance one at a time");
+        self.count.store(position, Ordering::Release);
+    }
+
     fn current(&self) -> &PeerEpoch {
-        let mut current = &self.first;
-        while let Some(next) = current.next.get() {
-            current = next;
-        }
-        current
+        let slot = self.slot(self.count.load(Ordering::Acquire));
+        slot.get().expect("an epoch is stored before it is counted")
     }
 }
 
@@ -147,10 +171,7 @@ impl PeerRegions {
         levels: Arc<FeatureLevels>,
     ) -> Self {
         let timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
-        let epochs = Arc::new(EpochChain {
-            first,
-            advanced: ChangeNotifier::default(),
-        });
+        let epochs = Arc::new(EpochChain::new(first));
         let roles = match scope {
             RegionListScope::Cluster => Arc::clone(&epochs),
             RegionListScope::Placement(cluster) => Arc::clone(cluster),
@@ -198,8 +219,7 @@ impl PeerRegions {
 
     /// Makes `next` the current epoch. Calls must not overlap.
     pub(super) fn advance(&self, next: PeerEpoch) {
-        let is_appended = self.current().next.set(Box::new(next)).is_ok();
-        assert!(is_appended, "epochs must advance one at a time");
+        self.epochs.append(next);
         self.epochs.advanced.notify();
         self.acknowledged.notify();
     }

@@ -28,7 +28,7 @@ use crate::model::objects::Coding;
 use crate::model::objects::quarantine::QUARANTINE_DAYS;
 use crate::model::security::{RateLimit, Role};
 
-/// Default partition count. 64 partitions can keep a region of three many-core nodes busy.
+/// Partition count of a file without the setting. Must never change, because clusters depend on it.
 const PARTITIONS_DEFAULT: u32 = 64;
 
 impl ClusterConfig {

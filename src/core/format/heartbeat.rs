@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::consensus::{GroupId, MemberId, SplitLevel, Term};
+use crate::model::health::NodeHealth;
 use crate::model::time::{Hlc, WallTime};
 
 /// Sequence number of a heartbeat within its connection, starting at 1.
@@ -37,6 +38,31 @@ pub struct NodeHeartbeat {
     pub trusts: BTreeSet<MemberId>,
     /// The sender's split level. A receiver at a lower level splits its groups to match.
     pub level: SplitLevel,
+}
+
+/// A heartbeat with the same `leads`, `trusts` and `level` as the last [`NodeHeartbeat`] on its
+/// connection. Its size does not depend on the size of the region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepeatedHeartbeat {
+    pub number: HeartbeatNumber,
+    /// The sender's physical time.
+    pub clock: WallTime,
+    /// Replaces [`NodeHeartbeat::through`].
+    pub through: Hlc,
+    /// Time that the sender may add to the heartbeat interval before its next heartbeat.
+    pub pause_ms: u64,
+    pub needs_acknowledgement: bool,
+    /// The sender's latest health sample, unless an earlier heartbeat has carried that sample.
+    pub health: Option<HealthSample>,
+}
+
+/// The health of a node, which the node samples once per second.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthSample {
+    pub health: NodeHealth,
+    /// Changes whenever the node's conditions, detected losses or intact backups change. Versions
+    /// from different connections are not comparable.
+    pub conditions_version: u64,
 }
 
 /// Acknowledges a heartbeat and grants its sender a leader lease. The leader measures the lease

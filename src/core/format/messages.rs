@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::format::codec::{self, DecodeError};
-use crate::format::heartbeat::{Acknowledgement, NodeHeartbeat};
+use crate::format::heartbeat::{Acknowledgement, NodeHeartbeat, RepeatedHeartbeat};
 use crate::format::snapshot::SnapshotId;
 use crate::model::TraceContext;
 use crate::model::causality::{Dot, VersionVector};
@@ -404,6 +404,8 @@ pub enum Message {
         partition: PartitionId,
         origin: RegionId,
     },
+    /// Replaces a `NodeHeartbeat` whose lists are unchanged, from feature level 3.
+    RepeatedHeartbeat(RepeatedHeartbeat),
 }
 
 impl Message {

@@ -52,7 +52,7 @@ pub use chunks::{
 };
 pub use durability::{DurabilityRequest, HeldPartitions, NodeDurabilityReport, SurveyResult};
 pub use fenced::{FencedMembers, decode_fenced, encode_fenced};
-pub use heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
+pub use heartbeat::{Acknowledgement, HealthSample, HeartbeatNumber, NodeHeartbeat, RepeatedHeartbeat};
 pub use log_requests::{LogEnd, LogFilter, LogPage, LogRequest};
 pub use messages::{
     AppliedReport, CallId, CallRequest, CallResponse, Commits, ENVELOPE_BYTES_MAX, Heartbeat, Introduction,

@@ -50,6 +50,9 @@ pub(crate) const TIMESTAMP_AHEAD_DAYS_MAX: u64 = 3650;
 /// Maximum number of partitions in a cluster. Each costs a 16 KiB digest and a version vector in
 /// heartbeats. 1024 is enough for hundreds of nodes.
 pub(crate) const PARTITIONS_MAX: u16 = 1024;
+/// Partition count that `atoll serve` writes into the configuration of a new cluster: the lowest
+/// count with which each of 100 nodes leads a partition (decision 0152).
+pub const NEW_CLUSTER_PARTITIONS: u32 = 128;
 
 /// Maximum number of regions in a cluster. Every version vector has an entry per region, and the
 /// number of full-mesh links grows quadratically.

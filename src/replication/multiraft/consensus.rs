@@ -37,6 +37,8 @@ pub(super) struct Consensus {
     pub(super) split_needed: Notify,
     /// Notified when the region's members, a group's voters or this node's removal status change.
     pub(super) members_changed: ChangeNotifier,
+    /// Notified when this node gains or loses the leadership of a group.
+    pub(super) leadership_changed: ChangeNotifier,
     clock: Arc<ClusterClock>,
     state: Mutex<State>,
 }
@@ -71,6 +73,7 @@ impl Consensus {
             clock,
             split_needed: Notify::new(),
             members_changed: ChangeNotifier::default(),
+            leadership_changed: ChangeNotifier::default(),
             state: Mutex::new(State::new(started, local_id, plan, floor)),
         }
     }

@@ -32,7 +32,7 @@ impl LeaderElections {
         if now.millis_since(self.consensus.started) < VOTER_LEASE_MS || disk.is_stalled() {
             return Vec::new();
         }
-        let latency_ms = self.leases.quorum_round_trip_ms(now).saturating_add(disk.mean_ms);
+        let latency_ms = || self.leases.quorum_round_trip_ms(now).saturating_add(disk.mean_ms);
         let due = self
             .consensus
             .lock()

@@ -116,6 +116,12 @@ impl GroupState {
         self.members.group
     }
 
+    /// Returns whether the local log contains a membership. A group without a replica on this node
+    /// has none.
+    pub(super) fn has_membership(&self) -> bool {
+        !self.members.nodes.is_empty()
+    }
+
     /// Returns the epoch in which this node leads the group, if any.
     pub(super) fn led_epoch(&self) -> Option<LeaderEpoch> {
         self.leading.as_ref().map(|leading| leading.epoch)

@@ -4,20 +4,43 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_cluster::health::HealthMonitor;
-use atoll_cluster::state::{GroupTable, NodeTable, PartitionTable};
+use atoll_cluster::state::{FeatureLevels, GroupTable, NodeTable, PartitionTable};
 use atoll_core::format::keys::meta;
 use atoll_core::format::raft::encode_timestamp;
-use atoll_core::format::{Acknowledgement, NodeHeartbeat};
-use atoll_core::model::consensus::{GroupId, MemberId, NodeRole, Term};
+use atoll_core::format::{Acknowledgement, HealthSample, NodeHeartbeat};
+use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::consensus::{GroupId, MemberId, MembershipPlan, NodeRole, Term, heartbeat_pause_ms};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::time::{Hlc, HybridClock};
 use atoll_runtime::env::store::{Committer, Durability, Family, WriteSet};
+use atoll_runtime::wait::Subscription;
+use parking_lot::Mutex;
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::disk::DiskWatch;
 use crate::multiraft::group_state::GroupState;
 use crate::multiraft::leaders::Leaders;
+
+/// The members that this node could reach when it built a heartbeat.
+pub(super) struct Trust {
+    plan: Arc<MembershipPlan>,
+    /// The unreachable members and this node.
+    excluded: BTreeSet<MemberId>,
+}
+
+impl Trust {
+    /// Returns the value of [`NodeHeartbeat::trusts`].
+    pub(super) fn members(&self) -> BTreeSet<MemberId> {
+        let members = self.plan.members().keys().copied();
+        members.filter(|member| !self.excluded.contains(member)).collect()
+    }
+
+    /// Returns whether the members are certainly the same, without listing them.
+    pub(super) fn is_same_as(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.plan, &other.plan) && self.excluded == other.excluded
+    }
+}
 
 /// Produces and consumes the heartbeats that cover all groups of a node.
 pub(super) struct Heartbeats {
@@ -30,17 +53,30 @@ pub(super) struct Heartbeats {
     pub(super) health: Arc<HealthMonitor>,
     pub(super) hybrid_clock: Arc<HybridClock>,
     pub(super) committer: Arc<dyn Committer>,
+    pub(super) levels: Arc<FeatureLevels>,
+    /// This node's latest health sample.
+    pub(super) sample: Mutex<Option<Arc<HealthSample>>>,
 }
 
 impl Heartbeats {
-    /// Builds the next heartbeat, except for its number and time. Like [`Self::on_heartbeat`], this
-    /// runs on the heartbeat task and must not block.
-    pub(super) fn build_heartbeat(&self) -> NodeHeartbeat {
+    /// Returns whether all peers can decode repeated heartbeats.
+    pub(super) fn may_repeat(&self) -> bool {
+        self.levels.active() >= FeatureLevel::V3
+    }
+
+    /// Subscribes to the changes that end a pause between heartbeats.
+    pub(super) fn subscribe(&self) -> Subscription {
+        let members = self.consensus.members_changed.subscribe();
+        members.or(self.consensus.leadership_changed.subscribe())
+    }
+
+    /// Builds the next heartbeat, except for its number, time and trusted members. Like
+    /// [`Self::on_heartbeat`], this runs on the heartbeat task and must not block.
+    pub(super) fn build_heartbeat(&self) -> (NodeHeartbeat, Trust) {
         let now = self.consensus.now();
         let is_unreliable = self.disk.check(now).is_unreliable();
         let through = self.table.max_local_timestamp();
         let mut state = self.consensus.lock();
-        let trusts = state.liveness.trusted(now);
         let unhealthy = is_unreliable.then(|| state.unhealthy_members(now, &self.health));
         let should_relinquish = |group: &GroupState| {
             let unhealthy = unhealthy.as_ref();
@@ -79,30 +115,56 @@ impl Heartbeats {
         let through = through.max(required_floors.max().unwrap_or(Hlc::ZERO));
         let store = state.floor.request(through);
         let level = state.plan.layout().level();
+        let mut trust = Trust {
+            plan: Arc::clone(&state.plan),
+            excluded: suspected,
+        };
+        trust.excluded.insert(self.consensus.local_id);
         drop(state);
         self.store_floor(store);
-        NodeHeartbeat {
+        let heartbeat = NodeHeartbeat {
             through,
             leads: leads
                 .into_iter()
                 .map(|(group, term)| (group, Term(term)))
                 .collect(),
-            trusts,
             level,
             ..NodeHeartbeat::default()
+        };
+        (heartbeat, trust)
+    }
+
+    /// Publishes the leaders of stopped groups again, if their next heartbeats are not due soon.
+    pub(super) fn republish_leaders(&self) {
+        if !std::mem::take(&mut self.consensus.lock().has_cleared_leaders) {
+            return;
+        }
+        let now = self.consensus.now();
+        for member in self.consensus.members() {
+            if self.nodes.incarnation(&member.node) == Some(member.incarnation)
+                && let Some(heartbeat) = self.nodes.heartbeat_before_pause(&member.node, now)
+            {
+                self.publish_leaders(member.node, &heartbeat);
+            }
         }
     }
 
-    /// Renews this node's own lease grants if all other members, if any, are leaving. A leader
-    /// renews them when it builds a heartbeat, but without connections no heartbeats are sent.
-    pub(super) fn renew_if_alone(&self) {
+    fn publish_leaders(&self, from: NodeId, heartbeat: &NodeHeartbeat) {
+        for (group, term) in &heartbeat.leads {
+            self.leaders.publish_leader(*group, from, *term);
+        }
+    }
+
+    /// Renews this node's own lease grants, which normally happens when it builds a heartbeat. It
+    /// may build too few if heartbeats can pause, or if all other members, if any, are leaving.
+    pub(super) fn renew_local_grants(&self) {
         let local_id = self.consensus.local_id;
         let plan = Arc::clone(&self.consensus.lock().plan);
         let staying = plan
             .members()
             .iter()
             .filter(|(_, role)| **role != NodeRole::Leaving);
-        if staying.map(|(member, _)| member).eq([&local_id]) {
+        if heartbeat_pause_ms(plan.members().len()) > 0 || staying.map(|(member, _)| member).eq([&local_id]) {
             let _ = self.build_heartbeat();
         }
     }
@@ -120,7 +182,13 @@ impl Heartbeats {
     ///
     /// The leases restrict this node's votes immediately, even before the acknowledgment is sent.
     /// Any acknowledged state that must survive a crash is already durable.
-    pub(super) fn on_heartbeat(&self, from: NodeId, heartbeat: &NodeHeartbeat) -> Option<Acknowledgement> {
+    pub(super) fn on_heartbeat(
+        &self,
+        from: NodeId,
+        heartbeat: &NodeHeartbeat,
+        trusts: &Arc<BTreeSet<MemberId>>,
+        pause_ms: u64,
+    ) -> Option<Acknowledgement> {
         let now = self.consensus.now();
         let leads: BTreeMap<GroupId, u64> = heartbeat
             .leads
@@ -141,7 +209,7 @@ impl Heartbeats {
             .collect();
         state
             .liveness
-            .on_heartbeat(now, sender, groups, heartbeat.trusts.clone());
+            .on_repeated_heartbeat(now, sender, groups, trusts, pause_ms);
         let is_mutual = state.liveness.is_mutually_reachable(now, sender);
         let mut except = Vec::new();
         let mut store = None;
@@ -160,9 +228,7 @@ impl Heartbeats {
         self.observe_issued_timestamp(heartbeat.through);
         // Record the leader even if this node granted no lease because it voted in a later term.
         // Until that term has a leader, requests should still go to the sender.
-        for (group, term) in &heartbeat.leads {
-            self.leaders.publish_leader(*group, from, *term);
-        }
+        self.publish_leaders(from, heartbeat);
         is_mutual.then(|| Acknowledgement {
             number: heartbeat.number,
             through,

@@ -47,6 +47,7 @@ impl Leaders {
         }
         drop(state);
         if has_changed {
+            self.consensus.leadership_changed.notify();
             self.publish_spare_replicas();
             self.publish_leadership(group, epoch, status);
             let leadership = epoch.map(|epoch| Leadership {
@@ -73,6 +74,7 @@ impl Leaders {
             .is_some_and(GroupState::on_stopped);
         self.partitions
             .update_views(group, |view| *view = GroupView::default());
+        self.consensus.lock().has_cleared_leaders = true;
         if was_leader {
             self.partitions.set_leadership(group, None);
         }

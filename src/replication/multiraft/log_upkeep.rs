@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::group_partitions::GroupPartitions;
+use crate::multiraft::group_state::GroupState;
 use crate::multiraft::running::RunningGroups;
 use crate::raft::Group;
 
@@ -47,9 +48,17 @@ pub(super) struct LogUpkeep {
 }
 
 impl LogUpkeep {
+    /// Returns the running groups, except for the empty groups that wait to receive a replica.
+    fn groups_with_logs(&self) -> Vec<Group> {
+        let mut groups = self.running.all();
+        let state = self.consensus.lock();
+        groups.retain(|raft| state.group(raft.id()).is_some_and(GroupState::has_membership));
+        groups
+    }
+
     /// Starts storing the checkpoint and purging the log of each group.
     pub(super) fn compact_logs(&mut self, activity: &Activity) {
-        for raft in self.running.all() {
+        for raft in self.groups_with_logs() {
             let compaction = Arc::clone(self.compactions.entry(raft.id()).or_default());
             if let Ok(guard) = compaction.try_lock_owned() {
                 let data_bytes = self.partitions.footprint(raft.id());
@@ -90,7 +99,7 @@ impl LogUpkeep {
     /// entries and has made no progress since the last check.
     pub(super) fn request_commit_indexes(&mut self, activity: &Activity) {
         let before = std::mem::take(&mut self.applied_at_last_check);
-        for raft in self.running.all() {
+        for raft in self.groups_with_logs() {
             let Some(applied) = raft.applied_if_behind_log() else {
                 continue;
             };

@@ -10,8 +10,9 @@
 //!    `outdated`, `dropping` and `rebuilding`.
 //! 3. The interface for higher layers, which addresses partitions: [`Router`], [`ReadIndex`],
 //!    [`LeaderWrites`], [`NodeMembership`] and [`QuorumRecovery`].
-//! 4. Drivers: `peers` and `service` handle requests from other nodes, and `tasks` supervises
-//!    `split`, `runner`, `ticker`, `pauses` and `node_health`. `parts` creates all components.
+//! 4. Drivers: `peers`, `heartbeat_stream` and `service` handle messages from other nodes, and
+//!    `tasks` supervises `split`, `runner`, `ticker`, `pauses` and `node_health`. `parts` creates
+//!    all components.
 //!
 //! This module must use openraft only through `raft`. Decision logic belongs in
 //! `atoll_core::model::consensus`.
@@ -28,6 +29,7 @@ mod dropping;
 mod elections;
 mod group_partitions;
 mod group_state;
+mod heartbeat_stream;
 mod heartbeats;
 mod leaders;
 mod leases;

@@ -165,6 +165,8 @@ impl RaftParts {
             table: Arc::clone(&self.table),
             health: Arc::clone(&self.health),
             hybrid_clock: self.hybrid_clock,
+            levels: Arc::clone(&self.peers.levels),
+            sample: Mutex::default(),
             committer: Arc::clone(&self.database.committer),
         });
         let transport = Arc::new(RaftTransport {
@@ -257,7 +259,7 @@ impl RaftParts {
             salvage: self.salvage,
             recovery: Arc::clone(&recovery),
             unmerged: Mutex::default(),
-            conditions: self.conditions,
+            conditions: Arc::clone(&self.conditions),
         });
         let outdated = Arc::new(OutdatedReplicas {
             consensus: Arc::clone(&consensus),
@@ -361,6 +363,7 @@ impl RaftParts {
             reads: Arc::clone(&reads),
             health: Arc::clone(&self.health),
             slow_probes: 0_u32.into(),
+            rotation: 0_usize.into(),
         });
         let splitter = Splitter {
             consensus: Arc::clone(&consensus),
@@ -384,6 +387,9 @@ impl RaftParts {
                 nodes: Arc::clone(&self.nodes),
                 health: self.health,
                 clock: self.clock,
+                heartbeats: Arc::clone(&heartbeats),
+                conditions: self.conditions,
+                sampled: Mutex::default(),
             }),
             progress_probe,
             ticker: Ticker {

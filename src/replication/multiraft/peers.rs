@@ -11,19 +11,19 @@ use std::time::Duration;
 use atoll_cluster::rpc::streams::{check_partitions_exist, next, unexpected};
 use atoll_cluster::rpc::{ConnectionError, HandlerError, PeerService, RowServer, query, reject_proxied};
 use atoll_cluster::state::NodeTable;
-use atoll_core::format::codec::DecodeError;
 use atoll_core::format::group::GroupResponse;
-use atoll_core::format::{Introduction, Message, NodeHeartbeat, RelayOutcome};
+use atoll_core::format::{Introduction, Message, RelayOutcome};
 use atoll_core::model::cluster::PeerNode;
-use atoll_core::model::consensus::{HEARTBEAT_INTERVAL_MS, Layout};
+use atoll_core::model::consensus::HEARTBEAT_INTERVAL_MS;
 use atoll_core::model::ids::{NodeId, PartitionCount, PartitionId};
 use atoll_runtime::env::{Clock, Connection, FrameReceiver, FrameSender, Stream, error_chain};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::multiraft::bootstrap::{BootstrapHandle, BootstrapQueries};
 use crate::multiraft::consensus::Consensus;
+use crate::multiraft::heartbeat_stream::{HeartbeatDecoder, HeartbeatEncoder};
 use crate::multiraft::heartbeats::Heartbeats;
 use crate::multiraft::service::GroupService;
 
@@ -33,6 +33,7 @@ pub struct RegionPeers {
     nodes: Arc<NodeTable>,
     partitions: PartitionCount,
     bootstrap: BootstrapHandle,
+    opened_at: Instant,
     /// Set once the region is bootstrapped and the local groups exist.
     groups: OnceLock<Arc<GroupEndpoints>>,
 }
@@ -72,6 +73,7 @@ impl RegionPeers {
             nodes,
             partitions,
             bootstrap,
+            opened_at: Instant::now(),
             groups: OnceLock::new(),
         };
         (Arc::new(peers), queries)
@@ -91,20 +93,24 @@ impl RegionPeers {
         node: NodeId,
         sender: &mut dyn FrameSender,
     ) -> Result<Infallible, ConnectionError> {
-        let mut heartbeats = interval(Duration::from_millis(HEARTBEAT_INTERVAL_MS));
+        let period = Duration::from_millis(HEARTBEAT_INTERVAL_MS);
+        // All connections tick together, so that an idle process wakes once per interval.
+        let mut ticks = interval_at(self.opened_at, period);
         // Catching up on missed ticks would only send duplicate heartbeats.
-        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut encoder = HeartbeatEncoder::new(node, &self.nodes, self.clock.as_ref());
         loop {
-            heartbeats.tick().await;
-            let payload = self.groups().map(|groups| groups.heartbeats.build_heartbeat());
-            let heartbeat = Arc::new(NodeHeartbeat {
-                number: self.nodes.next_number(&node),
-                clock: self.clock.now(),
-                ..payload.unwrap_or_default()
-            });
-            self.nodes
-                .record_send(&node, self.clock.tick(), Arc::clone(&heartbeat));
-            sender.send(Message::NodeHeartbeat(heartbeat).encode()).await?;
+            ticks.tick().await;
+            let heartbeats = self.groups().map(|groups| groups.heartbeats.as_ref());
+            let changes = heartbeats.map(Heartbeats::subscribe).unwrap_or_default();
+            let message = encoder.next_message(heartbeats);
+            sender.send(message.encode()).await?;
+            if let Message::RepeatedHeartbeat(repeated) = message
+                && repeated.pause_ms > 0
+            {
+                let gap = period + Duration::from_millis(repeated.pause_ms);
+                changes.or_after(gap).changed().await;
+            }
         }
     }
 
@@ -126,39 +132,6 @@ impl RegionPeers {
                 other => return Err(unexpected(&other, "an acknowledgement")),
             }
         }
-    }
-
-    async fn handle_heartbeat(
-        &self,
-        node: NodeId,
-        heartbeat: Arc<NodeHeartbeat>,
-        sender: &mut dyn FrameSender,
-    ) -> Result<(), ConnectionError> {
-        check_partitions_exist(
-            "a heartbeat",
-            heartbeat.leads.keys().map(|group| group.last),
-            self.partitions,
-        )?;
-        let layout = Layout::new(self.partitions, heartbeat.level);
-        if heartbeat
-            .leads
-            .keys()
-            .any(|group| layout.group_of(group.last) != *group)
-        {
-            return Err(
-                DecodeError::new("a heartbeat", "it refers to a Raft group that does not exist").into(),
-            );
-        }
-        self.nodes
-            .on_heartbeat(&node, self.clock.tick(), Arc::clone(&heartbeat));
-        let acknowledgement = self
-            .groups()
-            .and_then(|groups| groups.heartbeats.on_heartbeat(node, &heartbeat));
-        if let Some(acknowledgement) = acknowledgement {
-            let frame = Message::AcknowledgeHeartbeat(acknowledgement).encode();
-            sender.send(frame).await?;
-        }
-        Ok(())
     }
 }
 
@@ -201,13 +174,14 @@ impl PeerService for RegionPeers {
                 node: remote.node,
                 number: self.nodes.set_inbound(remote, Arc::clone(connection)),
             };
+            let mut decoder = HeartbeatDecoder::new(remote.node, &self.nodes, self.partitions);
             loop {
-                match next(control.receiver.as_mut(), "a heartbeat").await? {
-                    Message::NodeHeartbeat(heartbeat) => {
-                        self.handle_heartbeat(remote.node, heartbeat, control.sender.as_mut())
-                            .await?;
-                    }
-                    other => return Err(unexpected(&other, "a heartbeat")),
+                let message = next(control.receiver.as_mut(), "a heartbeat").await?;
+                let heartbeats = self.groups().map(|groups| groups.heartbeats.as_ref());
+                let acknowledgement = decoder.receive(message, self.clock.tick(), heartbeats)?;
+                if let Some(acknowledgement) = acknowledgement {
+                    let frame = Message::AcknowledgeHeartbeat(acknowledgement).encode();
+                    control.sender.send(frame).await?;
                 }
             }
         })

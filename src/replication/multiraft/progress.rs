@@ -1,14 +1,15 @@
-//! Detects stalls by reading from every Raft group, as a client would (decision 0107).
+//! Detects stalls by reading from the Raft groups, as a client would (decision 0107).
 //!
 //! Heartbeats can arrive although reads cannot complete: an election may never finish, the leader
 //! may be unreachable from only this node, or the local replica may have stopped applying entries.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use atoll_cluster::health::HealthMonitor;
 use atoll_cluster::state::GroupTable;
+use atoll_core::model::consensus::{GroupId, REGION_GROUP};
 use atoll_runtime::supervision::{Activity, Failure};
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -23,6 +24,9 @@ const STALL_SECONDS: u32 = 10;
 const SLOW_SECONDS: u32 = 5;
 /// Number of consecutive slow probes at which the node is stalled.
 const SLOW_PROBES_MAX: u32 = 3;
+/// Number of groups that a probe reads besides the local data groups. Covers all groups of a region
+/// with nine nodes and three replicas.
+const ROTATING_GROUPS: usize = 7;
 
 /// Reports to the health monitor whether requests can complete in time on this node.
 pub(super) struct ProgressProbe {
@@ -33,12 +37,31 @@ pub(super) struct ProgressProbe {
     pub(super) health: Arc<HealthMonitor>,
     /// Number of consecutive slow probes.
     pub(super) slow_probes: AtomicU32,
+    /// Position among the groups that are read in turn. Advances only after a fast probe, so that a
+    /// stall is reported until the stalled group recovers.
+    pub(super) rotation: AtomicUsize,
 }
 
 impl ProgressProbe {
+    fn next_groups(&self) -> Vec<GroupId> {
+        let is_local = |group: &GroupId| *group != REGION_GROUP && self.groups.holds(group.first);
+        let (mut selected, others): (Vec<_>, Vec<_>) = self.groups.layout().groups().partition(is_local);
+        // Nodes start at different groups, which spreads the reads across the leaders.
+        let rank = self
+            .consensus
+            .configured
+            .range(..self.consensus.local_node())
+            .count();
+        let start = rank * ROTATING_GROUPS + self.rotation.load(Ordering::Relaxed);
+        for offset in 0..ROTATING_GROUPS.min(others.len()) {
+            selected.push(others[(start + offset) % others.len()]);
+        }
+        selected
+    }
+
     pub(super) async fn probe(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
         let mut reads = Vec::new();
-        for group in self.groups.layout().groups() {
+        for group in self.next_groups() {
             reads.push(self.reads.catch_up_with_leader(group.first));
         }
         // A read fails only after a lost quorum or a removal, which have their own health checks.
@@ -54,6 +77,7 @@ impl ProgressProbe {
             // A result in the last second does not end a stall, so that a slow node does not flap.
             if seconds < SLOW_SECONDS {
                 self.health.set_requests_stalled(false);
+                self.rotation.fetch_add(ROTATING_GROUPS, Ordering::Relaxed);
             }
         } else {
             let slow_probes = self.slow_probes.fetch_add(1, Ordering::Relaxed) + 1;

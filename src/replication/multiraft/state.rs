@@ -7,9 +7,9 @@ use atoll_cluster::health::HealthMonitor;
 use atoll_core::inject_bug;
 use atoll_core::model::consensus::{
     ClosedTimestampFloor, GroupId, Layout, LeaderEpoch, Liveness, MemberId, MembershipPlan, NodeRole,
-    REGION_GROUP, SplitLevel, VoterLeases, Voters,
+    REGION_GROUP, SplitLevel, VoterLeases, Voters, gossip_neighbors, heartbeat_pause_ms,
 };
-use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::ids::{Incarnation, NodeId, PartitionId};
 use atoll_core::model::time::{Hlc, Tick};
 
 use crate::multiraft::group_state::GroupState;
@@ -17,6 +17,26 @@ use crate::multiraft::group_state::GroupState;
 /// Time after a split during which a parent's leader still counts as the leader of the children. If
 /// that leader has not split by then, the children elect other leaders.
 const SPLIT_GRACE_MS: u64 = 3_000;
+
+/// Number of nodes that receive heartbeats at the full rate regardless of the placement. These
+/// links spread the latest issued timestamp through the whole region.
+const GOSSIP_DEGREE: usize = 2;
+
+/// The heartbeats that another node needs from this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Pace {
+    /// Time to add to the heartbeat interval.
+    pub(super) pause_ms: u64,
+    pub(super) needs_acknowledgement: bool,
+}
+
+impl Pace {
+    /// The pace that sustains a lease.
+    pub(super) const FULL: Self = Self {
+        pause_ms: 0,
+        needs_acknowledgement: true,
+    };
+}
 
 /// The state that [`Consensus`](super::consensus::Consensus) guards.
 pub(super) struct State {
@@ -29,6 +49,9 @@ pub(super) struct State {
     split_at: Option<Tick>,
     /// Groups that the plan assigns to this node.
     local_replicas: BTreeSet<GroupId>,
+    gossip_neighbors: Vec<MemberId>,
+    /// Whether a group has stopped since the last tick, which clears its published leader.
+    pub(super) has_cleared_leaders: bool,
     pub(super) voter_leases: VoterLeases,
     pub(super) floor: ClosedTimestampFloor,
     pub(super) liveness: Liveness,
@@ -48,6 +71,8 @@ impl State {
             local_replicas: planned_replicas(&plan, local_id, &groups),
             target: Layout::new(layout.partitions(), layout.level().max(required_level(&plan))),
             split_at: None,
+            gossip_neighbors: neighbors(&plan, local_id),
+            has_cleared_leaders: false,
             voter_leases: VoterLeases::new(now),
             floor: ClosedTimestampFloor::new(floor),
             liveness: Liveness::new(local_id, plan.members().keys().copied(), now),
@@ -60,6 +85,7 @@ impl State {
     pub(super) fn set_plan(&mut self, now: Tick, plan: MembershipPlan) {
         self.liveness.set_peers(plan.members().keys().copied(), now);
         self.local_replicas = planned_replicas(&plan, self.local_id, &self.groups);
+        self.gossip_neighbors = neighbors(&plan, self.local_id);
         self.plan = Arc::new(plan);
     }
 
@@ -101,7 +127,14 @@ impl State {
         let is_recent = self
             .split_at
             .is_some_and(|at| now.millis_since(at) < SPLIT_GRACE_MS);
-        self.groups().map(GroupState::id).filter(move |local| {
+        let start = self
+            .groups
+            .partition_point(|group| group.id().last < claimed.first);
+        let overlapping = self.groups[start..]
+            .iter()
+            .map(GroupState::id)
+            .take_while(move |local| local.first <= claimed.last);
+        overlapping.filter(move |local| {
             (local.contains(claimed.first) && local.contains(claimed.last))
                 || (is_recent && claimed.contains(local.first))
         })
@@ -151,8 +184,45 @@ impl State {
 
     /// Returns the member ID of `node`, if it belongs to the region.
     pub(super) fn member(&self, node: NodeId) -> Option<MemberId> {
-        let members = self.plan.members().keys();
-        members.copied().find(|member| member.node == node)
+        let lowest = MemberId {
+            node,
+            incarnation: Incarnation(0),
+        };
+        let (member, _) = self.plan.members().range(lowest..).next()?;
+        (member.node == node).then_some(*member)
+    }
+
+    /// Returns the pace of the heartbeats to `node`. Leases and elections involve only the members
+    /// of a group, so other nodes need fewer heartbeats.
+    pub(super) fn pace(&self, node: NodeId) -> Pace {
+        let Some(peer) = self.member(node) else {
+            return Pace::FULL;
+        };
+        let mut is_close = self.gossip_neighbors.contains(&peer);
+        for group in self.groups().filter(|group| group.has_membership()) {
+            let takes_part = |member: MemberId| {
+                // Every node is a learner of the region group.
+                if group.id() == REGION_GROUP {
+                    group.voters.contains(member) || self.plan.order(REGION_GROUP).contains(&member)
+                } else {
+                    group.members.nodes.contains_key(&member)
+                }
+            };
+            if takes_part(peer) {
+                if group.leading.is_some() {
+                    return Pace::FULL;
+                }
+                is_close |= takes_part(self.local_id);
+            }
+        }
+        Pace {
+            pause_ms: if is_close {
+                0
+            } else {
+                heartbeat_pause_ms(self.plan.members().len())
+            },
+            needs_acknowledgement: false,
+        }
     }
 
     /// Returns the members that should not lead because they are unreachable or recently reported
@@ -213,12 +283,17 @@ impl State {
         &mut self,
         now: Tick,
         is_disk_unreliable: bool,
-        latency_ms: u64,
+        latency_ms: impl Fn() -> u64,
     ) -> Vec<GroupId> {
         let local_id = self.local_id;
         let suspected = self.liveness.suspected(now);
         let mut due = Vec::new();
         for group in &mut self.groups {
+            // Most groups of a large region have no replica on this node.
+            if !group.has_membership() && group.recovery.blocked_since.is_none() {
+                group.on_leader_known();
+                continue;
+            }
             if group.leading.is_some() || !self.liveness.is_leaderless(now, group.id(), &group.voters) {
                 group.on_leader_known();
                 continue;
@@ -236,7 +311,7 @@ impl State {
                 leader: local_id,
             };
             let is_suspected = |member: MemberId| suspected.contains(&member);
-            group.candidacy.set_latency(latency_ms);
+            group.candidacy.set_latency(latency_ms());
             if group.candidacy.is_due(now, local_id, &order, is_suspected)
                 && self.voter_leases.try_start_vote(now, group.id(), candidate)
             {
@@ -251,6 +326,11 @@ impl State {
 fn planned_replicas(plan: &MembershipPlan, member: MemberId, groups: &[GroupState]) -> BTreeSet<GroupId> {
     let ids = groups.iter().map(GroupState::id);
     ids.filter(|id| plan.replicas(*id).contains(&member)).collect()
+}
+
+fn neighbors(plan: &MembershipPlan, local_id: MemberId) -> Vec<MemberId> {
+    let members: Vec<MemberId> = plan.members().keys().copied().collect();
+    gossip_neighbors(&members, local_id, GOSSIP_DEGREE)
 }
 
 /// Returns the split level for the plan's members that are not leaving.

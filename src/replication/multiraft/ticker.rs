@@ -75,7 +75,8 @@ impl Worker for Ticker {
             let step = Arc::clone(&self.elections).confirm_leadership(raft.clone());
             spawn_step(activity, raft, step);
         }
-        self.heartbeats.renew_if_alone();
+        self.heartbeats.renew_local_grants();
+        self.heartbeats.republish_leaders();
         self.leases.advance_closed_timestamps();
         for raft in self.elections.due_campaigns() {
             let elections = Arc::clone(&self.elections);

@@ -12,6 +12,7 @@
 //! cannot block the election that follows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::model::consensus::layout::GroupId;
 use crate::model::consensus::member::MemberId;
@@ -34,6 +35,9 @@ const SLOW_PEER_PENALTY_MS: u64 = 60_000;
 /// transferred to it. Brief differences are normal when a node fails or returns: peers detect the
 /// change at different times, and reconnecting can take three seconds.
 const BETTER_CONNECTED_MS: u64 = 5_000;
+/// Interval at which repeated heartbeats update the comparison of connectivity, which takes time
+/// in proportion to the size of the region.
+const COMPARISON_INTERVAL_MS: u64 = 500;
 /// Backoff after a failed leadership transfer to a member. The member may have a slow disk, and
 /// each attempt blocks the group's writes for a second or more.
 const TRANSFER_BACKOFF_MS: u64 = 20_000;
@@ -49,11 +53,16 @@ pub struct Liveness {
 #[derive(Debug)]
 struct Peer {
     suspicion: FailureDetector,
+    /// Arrival time of the last heartbeat, plus the pause that the heartbeat announced.
     last_heartbeat_at: Tick,
     leads: BTreeSet<GroupId>,
     /// The members that the peer considers reachable. `None` before the peer's first heartbeat, in
     /// which case it is assumed to reach every member.
-    trusts: Option<BTreeSet<MemberId>>,
+    trusts: Option<Arc<BTreeSet<MemberId>>>,
+    /// Whether `trusts` excludes the local node.
+    suspects_local: bool,
+    /// Time at which `better_connected_since` was last updated.
+    compared_at: Tick,
     /// When this peer was last found to be slow: entries were sent to it first, but another member
     /// replicated them sooner.
     overtaken_at: Option<Tick>,
@@ -74,6 +83,8 @@ impl Peer {
             last_heartbeat_at: now,
             leads: BTreeSet::new(),
             trusts: None,
+            suspects_local: false,
+            compared_at: now,
             overtaken_at: None,
             better_connected_since: None,
             transfer_failed_at: None,
@@ -147,8 +158,8 @@ impl Liveness {
         }
     }
 
-    /// Records a heartbeat. Heartbeats from unknown nodes are ignored, because those nodes are not
-    /// members of the region.
+    /// Records a heartbeat that announces no pause.
+    #[cfg(test)]
     pub fn on_heartbeat(
         &mut self,
         now: Tick,
@@ -156,15 +167,42 @@ impl Liveness {
         leads: BTreeSet<GroupId>,
         trusts: BTreeSet<MemberId>,
     ) {
+        self.on_repeated_heartbeat(now, from, leads, &Arc::new(trusts), 0);
+    }
+
+    /// Records a heartbeat, which is cheaper if it shares `trusts` with the previous heartbeat.
+    /// Heartbeats from unknown nodes are ignored, because those nodes are not members of the region.
+    /// The sender's timeout is extended by `pause_ms` until its next heartbeat.
+    pub fn on_repeated_heartbeat(
+        &mut self,
+        now: Tick,
+        from: MemberId,
+        leads: BTreeSet<GroupId>,
+        trusts: &Arc<BTreeSet<MemberId>>,
+        pause_ms: u64,
+    ) {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
         peer.suspicion.on_heartbeat(now);
-        peer.last_heartbeat_at = now;
+        peer.suspicion.expect_pause(pause_ms);
+        peer.last_heartbeat_at = now.plus_millis(pause_ms);
         peer.leads = leads;
-        peer.trusts = Some(trusts);
+        peer.suspects_local = !trusts.contains(&self.local);
+        let previous = peer.trusts.replace(Arc::clone(trusts));
+        if pause_ms > 0 {
+            // The peer shares no group with this node, so it cannot be a successor.
+            peer.better_connected_since = None;
+            return;
+        }
+        let is_unchanged = previous.is_some_and(|previous| Arc::ptr_eq(&previous, trusts));
+        if is_unchanged && now.millis_since(peer.compared_at) < COMPARISON_INTERVAL_MS {
+            return;
+        }
+        peer.compared_at = now;
+        let local_count = self.disconnected_count(now, self.local);
         // `<`: the current leader wins a tie.
-        let is_better = self.disconnected_count(now, from) < self.disconnected_count(now, self.local);
+        let is_better = local_count > 0 && self.disconnected_count(now, from) < local_count;
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.better_connected_since = is_better.then(|| peer.better_connected_since.unwrap_or(now));
         }
@@ -214,7 +252,7 @@ impl Liveness {
     #[must_use]
     pub fn is_mutually_reachable(&self, now: Tick, member: MemberId) -> bool {
         let peer = self.reachable_peer(now, member);
-        peer.is_some_and(|peer| !peer.suspects(self.local))
+        peer.is_some_and(|peer| !peer.suspects_local)
     }
 
     /// Returns whether the link between two nodes is known to be down in either direction.
@@ -235,6 +273,10 @@ impl Liveness {
     /// Returns the number of nodes in the region from which `member` is
     /// [disconnected](Self::are_disconnected).
     fn disconnected_count(&self, now: Tick, member: MemberId) -> usize {
+        if member == self.local {
+            let is_disconnected = |peer: &&Peer| peer.suspects_local || peer.is_unreachable(now);
+            return self.peers.values().filter(is_disconnected).count();
+        }
         let others = self.peers.keys().chain([&self.local]);
         let disconnected =
             others.filter(|other| **other != member && self.are_disconnected(now, member, **other));

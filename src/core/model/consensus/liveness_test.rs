@@ -341,3 +341,18 @@ fn next_suspicion_leads_to_the_exact_time_of_the_suspicion() {
         assert!(liveness.suspected(now.minus_millis(1)).is_empty(), "{gap_ms}");
     }
 }
+
+#[test]
+fn announced_pause_extends_only_the_next_timeout() {
+    let [first, second, _] = members();
+    let trusts = Arc::new(all_but(&[]));
+    let mut liveness = Liveness::new(second, [first], at(0));
+    for ms in (100..=20_100).step_by(2000) {
+        assert!(liveness.suspected(at(ms)).is_empty());
+        liveness.on_repeated_heartbeat(at(ms), first, [G].into(), &trusts, 1900);
+    }
+    assert!(liveness.suspected(at(22_999)).is_empty());
+    assert_eq!(liveness.suspected(at(23_000)), [first].into());
+    liveness.on_repeated_heartbeat(at(20_500), first, [G].into(), &trusts, 0);
+    assert_eq!(liveness.suspected(at(21_500)), [first].into());
+}

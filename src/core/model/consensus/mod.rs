@@ -12,6 +12,7 @@
 //! - [`membership`]: the nodes of a region, and membership changes in its groups.
 //! - [`bootstrap`]: initial formation of a region.
 //! - [`liveness`], [`candidacy`]: failure detection and election timing.
+//! - [`pacing`]: heartbeat rates and gossip in large regions.
 //! - [`votes`]: leader leases.
 //! - [`closed_timestamp`]: lower bounds on the timestamps of future leaders.
 //! - [`proposals`]: resolution of proposals with an unknown outcome.
@@ -34,6 +35,7 @@ mod liveness;
 mod lost_quorum;
 mod member;
 mod membership;
+mod pacing;
 mod proposals;
 mod raft;
 mod recovery;
@@ -60,6 +62,7 @@ pub use member::{LeaderEpoch, MemberId};
 pub use membership::{
     ChangeNodeError, GroupMembers, Members, MembershipPlan, MembershipStep, NodeChange, NodeRole,
 };
+pub use pacing::{HEARTBEAT_PAUSE_MS_MAX, gossip_neighbors, heartbeat_pause_ms};
 pub use proposals::{OpenProposal, ProposalId, ProposalResolution, takes_effect};
 pub use raft::{RaftIndex, RaftNodeId, Term};
 pub use recovery::{

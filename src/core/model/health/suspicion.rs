@@ -23,6 +23,10 @@ pub struct FailureDetector {
     /// Expected interval between heartbeats.
     interval_ms: u64,
     gaps_ms: VecDeque<u64>,
+    /// Sum of `gaps_ms`.
+    gap_sum: u64,
+    /// Sum of the squares of `gaps_ms`.
+    square_sum: u64,
     last_heartbeat_at: Option<Tick>,
 }
 
@@ -34,6 +38,8 @@ impl FailureDetector {
             // A zero interval would make any delay infinitely improbable.
             interval_ms: interval_ms.max(1),
             gaps_ms: VecDeque::new(),
+            gap_sum: 0,
+            square_sum: 0,
             last_heartbeat_at: None,
         }
     }
@@ -44,13 +50,23 @@ impl FailureDetector {
             let gap = now.millis_since(previous);
             // `<=`: the limit is inclusive.
             if gap <= self.interval_ms * GAP_INTERVALS_MAX {
-                if self.gaps_ms.len() == WINDOW {
-                    self.gaps_ms.pop_front();
+                if self.gaps_ms.len() == WINDOW
+                    && let Some(oldest) = self.gaps_ms.pop_front()
+                {
+                    self.gap_sum -= oldest;
+                    self.square_sum -= oldest * oldest;
                 }
+                self.gap_sum += gap;
+                self.square_sum += gap * gap;
                 self.gaps_ms.push_back(gap);
             }
         }
         self.last_heartbeat_at = Some(now);
+    }
+
+    /// Excludes the pause that the last heartbeat has announced from the gap after that heartbeat.
+    pub fn expect_pause(&mut self, pause_ms: u64) {
+        self.last_heartbeat_at = self.last_heartbeat_at.map(|at| at.plus_millis(pause_ms));
     }
 
     /// Subtracts a local process pause from the time since the last heartbeat, so that the pause is
@@ -70,9 +86,8 @@ impl FailureDetector {
             (interval, interval)
         } else {
             let count = as_float(count as u64);
-            let mean = self.gaps_ms.iter().map(|gap| as_float(*gap)).sum::<f64>() / count;
-            let square = |gap: &u64| (as_float(*gap) - mean).powi(2);
-            let variance = self.gaps_ms.iter().map(square).sum::<f64>() / count;
+            let mean = as_float(self.gap_sum) / count;
+            let variance = (as_float(self.square_sum) / count - mean * mean).max(0.0);
             // The lower bounds keep a burst of heartbeats after an outage from making the next
             // heartbeat appear late.
             (mean.max(interval), variance.sqrt().max(interval))

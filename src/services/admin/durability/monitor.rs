@@ -1,20 +1,25 @@
 //! Keeps each node's view of the region's redundancy current. The first responding node by name
 //! surveys the region, and the other nodes copy the latest result.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::health::DatedSurvey;
 use atoll_cluster::rpc::broadcast;
+use atoll_cluster::state::ConditionsVersion;
+use atoll_core::format::NodeDurabilityReport;
 use atoll_core::inject_bug;
+use atoll_core::model::consensus::gossip_neighbors;
 use atoll_core::model::durability::{DurabilityState, Tally};
 use atoll_core::model::health::{Condition, Subject};
 use atoll_core::model::ids::NodeId;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::supervision::{
     Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
 };
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::durability::surveyor::{DurabilitySurveyor, REFRESH_CHUNKS_MAX};
@@ -32,10 +37,22 @@ const REPAIR_THROTTLE: Throttle = Throttle::new(2);
 const DATING_ERROR_MAX: Duration = Duration::from_secs(1);
 /// Difference in uptime below which two nodes count as started together.
 const START_WINDOW: Duration = Duration::from_secs(10);
+/// Number of nodes whose reports are fetched in every exchange, to spread surveys. A survey reaches
+/// 9 nodes in one exchange, and a region of any size in three.
+const GOSSIP_DEGREE: usize = 9;
+
+/// Another node's report without its survey.
+struct CachedReport {
+    report: NodeDurabilityReport,
+    received_at: Instant,
+    /// The version that the node had announced before the report was requested.
+    version: Option<ConditionsVersion>,
+}
 
 /// The worker that updates the health checks' view of durability.
 pub(crate) struct DurabilityMonitor {
     surveyor: Arc<DurabilitySurveyor>,
+    reports: Mutex<BTreeMap<NodeId, CachedReport>>,
     /// The responding and the staying members at this node's last survey.
     surveyed: [BTreeSet<NodeId>; 2],
     /// The problems of the region's disks at that survey. A disk that fails takes copies with it.
@@ -56,6 +73,7 @@ impl DurabilityMonitor {
             Schedule::every(POLL_INTERVAL),
             move || Self {
                 surveyor: Arc::clone(&surveyor),
+                reports: Mutex::default(),
                 surveyed: Default::default(),
                 disk_problems: Vec::new(),
                 pause_max: IDLE_INTERVAL,
@@ -65,32 +83,42 @@ impl DurabilityMonitor {
         );
     }
 
-    /// Collects the reports of the other nodes. Returns the nodes that can survey the region, and
-    /// the shortest uptime among them.
-    async fn exchange(&self) -> (BTreeSet<NodeId>, Duration) {
+    /// Fetches the reports of the gossip neighbors, and the reports that may have changed. Discards
+    /// the reports of nodes that do not respond.
+    async fn refresh_reports(&self, reachable: &[NodeId]) {
         let inventory = &self.surveyor.inventory;
-        let cache = inventory.cache();
-        let mut others = inventory.reachable();
-        others.remove(&inventory.identity.node);
+        let checker = &inventory.health_checker;
+        let local = inventory.identity.node;
+        let neighbors = gossip_neighbors(reachable, local, GOSSIP_DEGREE);
+        let mut cached = std::mem::take(&mut *self.reports.lock());
+        let mut reports = BTreeMap::new();
+        let mut due = Vec::new();
+        for &node in reachable {
+            let version = checker.nodes.conditions_version(&node, checker.clock.tick());
+            let may_reuse = version.is_some() && !neighbors.contains(&node);
+            match cached.remove(&node) {
+                Some(report) if may_reuse && report.version == version => {
+                    reports.insert(node, report);
+                }
+                _ if node == local => {}
+                _ => due.push((node, version)),
+            }
+        }
         let sent_at = Instant::now();
-        let reports = broadcast(others, |node| inventory.report(node)).all().await;
-        let uptime = cache.created_at.elapsed();
-        let mut responding = BTreeSet::from([inventory.identity.node]);
-        let mut shortest = uptime;
-        let mut conditions = Vec::new();
-        let mut intact_backups = None;
-        let mut is_among_oldest = true;
-        for (node, report) in reports {
-            is_among_oldest &= report
-                .as_ref()
-                .is_some_and(|report| report.uptime < uptime + START_WINDOW);
-            let Some(report) = report else { continue };
-            responding.insert(node);
-            intact_backups = intact_backups.or(report.intact_backups);
-            shortest = shortest.min(report.uptime);
-            conditions.extend(report.conditions.into_iter().map(|condition| (node, condition)));
+        let calls = broadcast(due, |(node, version)| async move {
+            let report = inventory.report(node).await?;
+            Some((
+                node,
+                CachedReport {
+                    report,
+                    received_at: Instant::now(),
+                    version,
+                },
+            ))
+        });
+        for (node, mut fetched) in calls.responses().await.into_iter().flatten() {
             // Counting from the request overestimates the age, so a copy never replaces its source.
-            if let Some((result, age)) = report.survey
+            if let Some((result, age)) = fetched.report.survey.take()
                 && let Some(started_at) = sent_at.checked_sub(age)
             {
                 self.surveyor.publish(DatedSurvey {
@@ -98,7 +126,39 @@ impl DurabilityMonitor {
                     started_at,
                 });
             }
+            reports.insert(node, fetched);
         }
+        *self.reports.lock() = reports;
+    }
+
+    /// Collects the reports of the other nodes. Returns the nodes that can survey the region, and
+    /// the shortest uptime among them.
+    async fn exchange(&self) -> (BTreeSet<NodeId>, Duration) {
+        let inventory = &self.surveyor.inventory;
+        let cache = inventory.cache();
+        let reachable: Vec<NodeId> = inventory.reachable().into_iter().collect();
+        self.refresh_reports(&reachable).await;
+        let uptime = cache.created_at.elapsed();
+        let mut responding = BTreeSet::from([inventory.identity.node]);
+        let mut shortest = uptime;
+        let mut conditions = Vec::new();
+        let mut intact_backups = None;
+        let mut is_among_oldest = true;
+        for (node, cached) in self.reports.lock().iter() {
+            let report = &cached.report;
+            let peer_uptime = report.uptime + cached.received_at.elapsed();
+            is_among_oldest &= peer_uptime < uptime + START_WINDOW;
+            responding.insert(*node);
+            intact_backups = intact_backups.or(report.intact_backups);
+            shortest = shortest.min(peer_uptime);
+            conditions.extend(
+                report
+                    .conditions
+                    .iter()
+                    .map(|condition| (*node, condition.clone())),
+            );
+        }
+        is_among_oldest &= responding.len() == reachable.len();
         let is_isolated = responding.len() == 1 && inventory.staying().len() > 1;
         let mut view = cache.view.lock();
         view.conditions = conditions;

@@ -45,6 +45,7 @@ pub fn shorten_intervals(settings: &mut Settings) {
     settings.set("storage", "pack_after_ms", 400);
     settings.set("storage", "pack_interval_ms", 200);
     settings.set("storage", "repair_after_ms", 500);
+    settings.set("storage", "unsharded_catalog_rows", 0);
 }
 
 /// Returns the run for a seed.
@@ -71,8 +72,9 @@ pub fn params(seed: u64) -> RunParams {
     params
 }
 
+/// Returns the pack records that a node stores.
 fn catalog(world: &World, site: Site) -> Vec<Pack> {
-    let catalog = PackCatalog(world.machine(site).disk.contents());
+    let catalog = PackCatalog::partial(world.machine(site).disk.contents());
     let mut packs = Vec::<Pack>::new();
     loop {
         match catalog.page(packs.last().map(|pack| pack.id)) {
@@ -191,7 +193,7 @@ impl Monitor {
 /// that every active stripe is complete.
 fn check_settled(world: &World, region: RegionId) -> Result<(), String> {
     let sites = world.sites_of(region);
-    let packs = catalog(world, sites[0]);
+    let packs: Vec<Pack> = sites.iter().flat_map(|site| catalog(world, *site)).collect();
     let is_complete = |pack: &Pack| pack.shards().iter().all(|shard| exists(world, region, shard));
     let is_unsettled = |pack: &&Pack| {
         matches!(pack.state, PackState::Writing(_))

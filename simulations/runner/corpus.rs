@@ -169,6 +169,8 @@ fn biased_params(seed: u64, nodes: u64, bug: Mutation) -> RunParams {
         }
         Mutation::ResumeWithoutRewind | Mutation::FeedIgnoresConflicts => params.has_feeds = true,
         Mutation::DecideLocksLocally | Mutation::EndLockByLocalClock => params = locks::params(seed),
+        // Every fourth seed has enough nodes to shard the catalog.
+        Mutation::IgnoreRemoteCatalogRows => params = packs::params(4 * seed),
         Mutation::SweepShardsInFlight => params = packs::params(seed),
         Mutation::SpendForeignRights | Mutation::CreateCounterAnywhere => params = tickets::params(seed),
         // Every fourth seed has a rollback.

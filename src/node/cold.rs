@@ -36,7 +36,7 @@ pub(super) async fn validate(
 ) -> Result<(), StartError> {
     let Some(config) = &cluster.region(&options.region)?.cold else {
         for (_, store) in stores {
-            if unless_corrupt(PackCatalog(store.as_ref()).totals())?
+            if unless_corrupt(PackCatalog::local(store.as_ref()).totals())?
                 .is_some_and(|totals| totals.cold_packs > 0)
             {
                 return Err(StartError::ColdTierInUse);
@@ -96,7 +96,7 @@ fn unless_corrupt<T>(read: Result<Option<T>, ReadError>) -> Result<Option<T>, Re
 type Sample = (String, std::ops::Range<u32>);
 
 fn sample(tier: &ColdTier, store: &dyn Store) -> Result<Option<Sample>, ReadError> {
-    let catalog = PackCatalog(store);
+    let catalog = PackCatalog::partial(store);
     let mut after = None;
     let Some(totals) = catalog.totals()?.filter(|totals| totals.cold_packs > 0) else {
         return Ok(None);

@@ -13,6 +13,7 @@ use atoll_runtime::supervision::Supervisor;
 use tokio::sync::RwLock;
 
 use crate::chunks::{ChunkReplicator, LocalChunks};
+use crate::erasure_coding::catalog_share::ShareState;
 use crate::erasure_coding::{self, Compactor, PackReader, PackRegion, StorageStats};
 use crate::lifecycle::ParseRules;
 use crate::{
@@ -64,11 +65,13 @@ impl ObjectLayer {
             system: coordinator.handles[usize::from(SYSTEM_PARTITION.0)]
                 .clone()
                 .into(),
+            share: ShareState::default(),
             outages: parking_lot::Mutex::default(),
             levels: Arc::clone(&node.peers.levels),
             unlisted_shards: tokio::sync::Mutex::default(),
         };
         let packs = Arc::new(PackReader::new(Arc::new(region), cold));
+node.chunks.catalog.connect(&packs.region);
         let local_chunks = component!(LocalChunks:
             node.{identity, clock, database, chunks, peers, groups, partitions, admissions, quotas}, packs);
         let chunk_replicator = component!(ChunkReplicator:

@@ -12,7 +12,7 @@ use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::records::RowSource as _;
 use atoll_core::model::records::rows::{ObjectSummary, Row, chunked_versions, manifests_of};
 use atoll_core::model::time::WallTime;
-use atoll_runtime::env::store::{Family, Store, WriteSet};
+use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
 
 use crate::chunk_references::{all_needed_by, reference_key};
 use crate::database::continue_if;
@@ -78,8 +78,8 @@ impl DemandReader<'_> {
     }
 
     /// Returns whether an active pack makes this node's replica of a chunk unnecessary.
-    pub(crate) fn is_covered(self, chunk: &ChunkId) -> Result<bool, ReadError> {
-        match PackCatalog(self.store).locate(chunk)? {
+    pub(crate) fn is_covered(self, catalog: PackCatalog<'_>, chunk: &ChunkId) -> Result<bool, ReadError> {
+        match catalog.locate(chunk)? {
             Some((pack, _)) if pack.is_active() => {
                 Ok(self.demand(chunk, &PartitionSet::default())?.is_met_by(pack.tier))
             }
@@ -88,15 +88,25 @@ impl DemandReader<'_> {
     }
 }
 
+/// Returns `false` only if this node's part of the catalog shows that no pack has a chunk.
+pub(super) fn may_be_packed(store: &dyn Store, chunk: &ChunkId) -> Result<bool, StoreError> {
+    match PackCatalog::local(store).locate(chunk) {
+        Ok(location) => Ok(location.is_some()),
+        Err(ReadError::Store(StoreError::Remote(_)) | ReadError::Decode(_)) => Ok(true),
+        Err(ReadError::Store(error)) => Err(error),
+    }
+}
+
 /// Returns the partitions that need a missing chunk, unless the chunk has yet to arrive or is in a
 /// pack. It had arrived if the chunk store has indexed it, or if its version is confirmed.
 pub(super) fn partitions_that_had(
-    store: &dyn Store,
+    catalog: PackCatalog<'_>,
     chunk: &ChunkId,
     is_indexed: bool,
 ) -> Result<BTreeSet<PartitionId>, ReadError> {
+    let store = catalog.store;
     let mut had_arrived = is_indexed;
-    if let Some((pack, _)) = PackCatalog(store).locate(chunk)? {
+    if let Some((pack, _)) = catalog.locate(chunk)? {
         if pack.is_active() {
             return Ok(BTreeSet::new());
         }

@@ -39,7 +39,7 @@ use crate::chunk_sweeps::ChunkSweeps;
 use crate::database::Database;
 use crate::missing_manifests::{ManifestAges, MissingManifests};
 use crate::new_references::ReferenceQueue;
-use crate::pack_catalog::PackCatalog;
+use crate::pack_catalog::{CatalogReader, PackCatalog};
 use crate::partition::ReadError;
 use crate::quarantine::QuarantineStore;
 
@@ -80,6 +80,7 @@ pub struct NodeChunks {
     /// State of the sweeps that remove unreferenced chunks before their grace period ends.
     pub sweeps: ChunkSweeps,
     pub quarantine: QuarantineStore,
+    pub catalog: CatalogReader,
     manifest_ages: Mutex<ManifestAges>,
     backlog: Mutex<MissingChunks>,
     backlog_changed: ChangeNotifier,
@@ -97,6 +98,7 @@ impl NodeChunks {
         quarantine: Duration,
     ) -> Self {
         Self {
+            catalog: CatalogReader::new(database.clone()),
             quarantine: QuarantineStore::new(database.clone(), Arc::clone(&clock), quarantine),
             chunks,
             database,
@@ -201,17 +203,17 @@ impl NodeChunks {
         missing: Vec<ChunkId>,
     ) -> Result<BTreeSet<PartitionId>, ChunkError> {
         let infos = self.chunks.describe(&missing).await?;
-        let read = move |store: &dyn Store| {
+        let read = move |catalog: PackCatalog<'_>| {
             let mut lost: BTreeMap<ChunkId, BTreeSet<PartitionId>> = BTreeMap::new();
             for (chunk, info) in missing.into_iter().zip(infos) {
-                let partitions = partitions_that_had(store, &chunk, info.is_some()).map_err(store_error)?;
+                let partitions = partitions_that_had(catalog, &chunk, info.is_some())?;
                 if !partitions.is_empty() {
                     lost.insert(chunk, partitions);
                 }
             }
             Ok(lost)
         };
-        let lost = self.read_index(read).await?;
+        let lost = self.read_catalog(read).await?;
         if lost.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -228,12 +230,12 @@ impl NodeChunks {
             return Ok(chunks);
         }
         let now = self.clock.now();
-        self.read_index(move |store| {
+        self.read_catalog(move |catalog| {
+let store = catalog.store;
             let mut uncovered = BTreeSet::new();
             for chunk in chunks {
                 if !(DemandReader { store, now })
-                    .is_covered(&chunk)
-                    .map_err(store_error)?
+                    .is_covered(catalog, &chunk)?
                 {
                     uncovered.insert(chunk);
                 }
@@ -246,7 +248,7 @@ impl NodeChunks {
     /// Returns whether the region has ever written a pack. Costs one point read.
     #[must_use]
     pub fn has_packs(&self) -> bool {
-        !matches!(PackCatalog(self.database.store.as_ref()).totals(), Ok(None))
+        !matches!(PackCatalog::local(self.database.store.as_ref()).totals(), Ok(None))
     }
 
     /// Returns `chunks` and the chunks that the stored manifests among them list. A row that adds a
@@ -291,9 +293,11 @@ impl NodeChunks {
     /// [`ChunkError::Store`].
     pub async fn list_with_packs(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
         let replicas = self.chunks.list(after).await?.ids;
-        let packed =
-            self.read_index(move |store| PackCatalog(store).chunks_after(after).map_err(store_error));
-        let ids: BTreeSet<ChunkId> = replicas.into_iter().chain(packed.await?).collect();
+        let packed = self.read_catalog(move |catalog| catalog.chunks_after(after)).await?;
+        // A short page does not end the index, so later replicas belong to the next page.
+        let last = packed.last().copied();
+        let replicas = replicas.into_iter().filter(|id| last.is_none_or(|last| *id <= last));
+        let ids: BTreeSet<ChunkId> = replicas.chain(packed).collect();
         let ids: Vec<ChunkId> = ids.into_iter().take(limits::CHUNK_PAGE_MAX).collect();
         let next = ids.last().copied();
         Ok(ChunkPage { ids, next })
@@ -423,6 +427,13 @@ impl NodeChunks {
     pub fn charged_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError> {
         let stored = self.chunks.owner_bytes(owner)?;
         Ok(stored.saturating_sub(self.sweeps.quarantined_bytes(owner)))
+    }
+
+    async fn read_catalog<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(PackCatalog<'_>) -> Result<T, ReadError> + Clone + Send + 'static,
+    ) -> Result<T, StoreError> {
+        self.catalog.read(read).await.map_err(store_error)
     }
 
     /// Runs an index read as blocking work, because it may wait for the disk.

@@ -1,4 +1,7 @@
-//! Reads and changes this node's replica of the pack catalog. All functions block on disk I/O.
+//! Reads and changes the pack catalog. All functions of [`PackCatalog`] block on disk I/O.
+
+mod lookup;
+mod slots;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -6,12 +9,15 @@ use std::ops::ControlFlow;
 use atoll_core::format::keys::{KeyRange, chunks, packs as keys};
 use atoll_core::format::packs::{decode, encode};
 use atoll_core::model::limits;
-use atoll_core::model::objects::{CatalogTotals, ChunkId, Extent, Pack, PackChange, PackContents, PackId};
+use atoll_core::model::objects::{CatalogTotals, ChunkId, Extent, Pack, PackChange, PackContents, PackId, PackState, SlotPage, SlotQuery, SlotSet};
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 use serde::de::DeserializeOwned;
 
+pub use self::lookup::{CatalogReader, SlotOwners};
+use self::lookup::{Lookups, Source, Spread};
+pub use self::slots::CatalogSlots;
 use crate::database::continue_if;
-use crate::partition::{ReadError, read_value, scan};
+use crate::partition::{ReadError, scan};
 
 /// Number of deletion records per key. The catalog thus keeps about the latest million records, in
 /// 9 MiB and without a clock. Data whose record has been dropped is quarantined.
@@ -22,11 +28,35 @@ pub type IndexEntry = (PackId, Extent);
 
 /// The pack catalog in a store.
 #[derive(Clone, Copy)]
-pub struct PackCatalog<'a>(pub &'a dyn Store);
+pub struct PackCatalog<'a> {
+    pub(crate) store: &'a dyn Store,
+    source: Source<'a>,
+}
 
-impl PackCatalog<'_> {
+impl<'a> PackCatalog<'a> {
+    /// Returns a catalog that fails to read the rows on other nodes. See [`CatalogReader`].
+    pub fn local(store: &'a dyn Store) -> Self {
+        Self { store, source: Source::Local }
+    }
+
+    /// Returns a catalog that omits the rows on other nodes, for inspecting a stopped node. The
+    /// absence of a row proves nothing.
+    pub fn partial(store: &'a dyn Store) -> Self {
+        Self { store, source: Source::Partial }
+    }
+
+    /// Returns a catalog that omits the rows of slots unless `lookups` has their current values.
+    pub(crate) fn exact(store: &'a dyn Store, lookups: &'a Lookups) -> Self {
+        Self { store, source: Source::Exact(lookups) }
+    }
+
+    #[must_use]
+    pub fn slots(self) -> CatalogSlots<'a> {
+        CatalogSlots(self.store)
+    }
+
     fn get<T: DeserializeOwned>(self, key: &[u8]) -> Result<Option<T>, ReadError> {
-        read_value(self.0, Family::Packs, key, decode)
+        Ok(self.value(key)?.as_deref().map(decode).transpose()?)
     }
 
     /// Returns `None` if the region has never written a pack, or a snapshot is being installed.
@@ -54,39 +84,35 @@ impl PackCatalog<'_> {
             .iter()
             .map(|id| keys::pack(*id))
             .chain([keys::TOTALS.to_vec()]);
-        let mut values = self.0.view()?.get_all(Family::Packs, wanted.collect())?;
+        let mut values = self.store.view()?.get_all(Family::Packs, wanted.collect())?;
         if values.pop().flatten().is_none() {
             return Ok(None);
         }
-        let packs = values
-            .iter()
-            .map(|value| value.as_deref().map(decode).transpose());
-        Ok(Some(packs.collect::<Result<_, _>>()?))
+        let mut packs = Vec::new();
+        for (id, buffered) in ids.iter().zip(values) {
+            let value = self.or_from_slot(&keys::pack(*id), buffered.as_deref())?;
+            packs.push(value.as_deref().map(decode).transpose()?);
+        }
+        // An installation that has started meanwhile hides the slots.
+        Ok(self.value(&keys::TOTALS)?.map(|_| packs))
     }
 
-    /// Returns up to [`limits::PACK_PAGE_MAX`] records that follow `after`.
+    /// Returns up to [`limits::PACK_PAGE_MAX`] records that follow `after`. Only an empty page ends
+    /// the catalog.
     pub fn page(self, after: Option<PackId>) -> Result<Vec<Pack>, ReadError> {
-        let mut packs = Vec::new();
-        scan(self.0, Family::Packs, &keys::packs_after(after), |_, value| {
-            packs.push(decode(value)?);
-            Ok(continue_if(packs.len() < limits::PACK_PAGE_MAX))
-        })?;
-        Ok(packs)
+        self.page_in(SlotSet::ALL, after)
+    }
+
+    /// Like [`Self::page`], but returns only the records that belong to `slots`.
+    pub fn page_in(self, slots: SlotSet, after: Option<PackId>) -> Result<Vec<Pack>, ReadError> {
+        let rows = self.first_rows(keys::packs_after(after), Spread::Consecutive(slots))?;
+        rows.values().map(|value| Ok(decode(value)?)).collect()
     }
 
     /// Returns up to [`limits::CHUNK_PAGE_MAX`] indexed chunks that follow `after`.
     pub(crate) fn chunks_after(self, after: Option<ChunkId>) -> Result<Vec<ChunkId>, ReadError> {
-        let mut ids = Vec::new();
-        scan(
-            self.0,
-            Family::Packs,
-            &keys::chunks_after(after.as_ref()),
-            |key, _| {
-                ids.push(keys::decode_chunk(key)?);
-                Ok(continue_if(ids.len() < limits::CHUNK_PAGE_MAX))
-            },
-        )?;
-        Ok(ids)
+        let rows = self.first_rows(keys::chunks_after(after.as_ref()), Spread::Interleaved)?;
+        rows.keys().map(|key| Ok(keys::decode_chunk(key)?)).collect()
     }
 
     /// Returns all chunks in a pack, including chunks that a later pack has taken over.
@@ -110,7 +136,9 @@ impl PackCatalog<'_> {
         let Some((id, extent)) = self.get(&keys::chunk(chunk))? else {
             return Ok(None);
         };
-        Ok(self.pack(id)?.map(|pack| (pack, extent)))
+        // A slot can be ahead of this node's buffer, in which the pack is still being written.
+        let pack = self.pack(id)?.filter(|pack| !matches!(pack.state, PackState::Writing(_)));
+        Ok(pack.map(|pack| (pack, extent)))
     }
 
     /// Returns the chunks in `contents` that the index assigns to no listed pack.
@@ -127,13 +155,22 @@ impl PackCatalog<'_> {
     /// Returns up to [`limits::CHUNK_PAGE_MAX`] keys in `range` whose values cannot be decoded.
     pub fn corrupt_keys(self, range: &KeyRange) -> Result<Vec<Vec<u8>>, ReadError> {
         let mut corrupt = Vec::new();
-        scan(self.0, Family::Packs, range, |key, value| {
-            if keys::is_corrupt(key, value) {
+        scan(self.store, Family::Packs, range, |key, value| {
+            if keys::is_corrupt(keys::without_slot(key), value) {
                 corrupt.push(key.to_vec());
             }
             Ok(continue_if(corrupt.len() < limits::CHUNK_PAGE_MAX))
         })?;
         Ok(corrupt)
+    }
+
+    fn remove(self, key: &[u8], set: &mut WriteSet) -> Result<(), ReadError> {
+        if keys::slot_of(key).is_some() && self.slots().is_sharded()? {
+            set.put(Family::Packs, key, keys::TOMBSTONE);
+        } else {
+            set.delete(Family::Packs, key);
+        }
+        Ok(())
     }
 
     fn discard(self, id: PackId, discarded: &[Vec<u8>], set: &mut WriteSet) -> Result<(), ReadError> {
@@ -143,7 +180,7 @@ impl PackCatalog<'_> {
             cold_packs: 0,
             shards: [].into(),
         };
-        scan(self.0, Family::Packs, &keys::packs_after(None), |key, value| {
+        scan(self.store, Family::Packs, &keys::packs_after(None), |key, value| {
             if !discarded.contains(key)
                 && let Ok(pack) = decode::<Pack>(value)
             {
@@ -151,8 +188,17 @@ impl PackCatalog<'_> {
             }
             Ok(ControlFlow::Continue(()))
         })?;
+        if discarded.last().is_some_and(|key| **key >= keys::BATCH[..]) {
+            // The slots are unusable without their state, so their packs must be adopted again.
+            set.delete(Family::Packs, &keys::SHARDED);
+            set.delete_range(Family::Packs, &keys::BATCH, &keys::full_range().to);
+        } else if let Some(mut state) = self.slots().state()? {
+            state.revision += 1;
+            state.needs_recount = true;
+            set.put(Family::Packs, &keys::SHARDING, &encode(&state));
+        }
         for key in discarded {
-            set.delete(Family::Packs, key);
+            self.remove(key, set)?;
         }
         set.put(Family::Packs, &keys::TOTALS, &encode(&totals));
         Ok(())
@@ -161,10 +207,42 @@ impl PackCatalog<'_> {
     /// Adds the writes of a change to `set`, unless its condition fails. Returns the chunks whose
     /// replicas may have become necessary.
     pub(super) fn apply(self, change: &PackChange, set: &mut WriteSet) -> Result<Vec<ChunkId>, ReadError> {
-        let (id, expected, after) = match change {
+        let mut lookups = Lookups::default();
+        let decoded: PackChange;
+        let change = match change {
             PackChange::Discard { catalog, keys } => {
                 return self.discard(*catalog, keys, set).map(|()| Vec::new());
             }
+            PackChange::Shard { revision, step } => {
+                return self.slots().apply(*revision, step, set).map(|()| Vec::new());
+            }
+            PackChange::Resolved { version, rows, change, .. } => {
+                for (key, value) in rows {
+                    let Some(slot) = keys::slot_of(key) else { continue };
+                    let query = SlotQuery { slot, from: key.clone(), until: None };
+                    let mut page = SlotPage::default();
+                    page.rows.extend(value.clone().map(|value| (key.clone(), value)));
+                    lookups.fetched.insert(query, (*version, page));
+                }
+                decoded = decode(change)?;
+                &decoded
+            }
+            PackChange::Put(..) | PackChange::Delete { .. } | PackChange::Destroy { .. } => change,
+        };
+        // The outcome must be the same on all nodes, so it cannot depend on this node's slots.
+        let catalog = PackCatalog::exact(self.store, &lookups);
+        if self.slots().is_sharded()? {
+            catalog.apply_to_pack(change, &mut WriteSet::new())?;
+            if !lookups.pending.lock().is_empty() {
+                return Ok(Vec::new());
+            }
+        }
+        catalog.apply_to_pack(change, set)
+    }
+
+    fn apply_to_pack(self, change: &PackChange, set: &mut WriteSet) -> Result<Vec<ChunkId>, ReadError> {
+        let (id, expected, after) = match change {
+            PackChange::Discard { .. } | PackChange::Resolved { .. } | PackChange::Shard { .. } => return Ok(Vec::new()),
             PackChange::Put(pack, _) => (pack.id, pack.revision.wrapping_sub(1), Some(pack)),
             PackChange::Delete { id, revision, .. } | PackChange::Destroy { id, revision, .. } => {
                 (*id, *revision, None)
@@ -175,7 +253,7 @@ impl PackCatalog<'_> {
             return Ok(Vec::new());
         }
         let affected = match change {
-            PackChange::Discard { .. } => Vec::new(),
+            PackChange::Discard { .. } | PackChange::Resolved { .. } | PackChange::Shard { .. } => Vec::new(),
             PackChange::Put(pack, contents) => self.put(pack, contents, set)?,
             PackChange::Delete { released, .. } | PackChange::Destroy { released, .. } => {
                 match self.delete(id, released, set)? {
@@ -237,18 +315,18 @@ impl PackCatalog<'_> {
             return Ok(None);
         }
         for (chunk, _) in &indexed {
-            set.delete(Family::Packs, &keys::chunk(chunk));
+            self.remove(&keys::chunk(chunk), set)?;
             set.delete(Family::Chunks, &chunks::access(chunk));
         }
-        set.delete(Family::Packs, &keys::contents(id));
-        set.delete(Family::Packs, &keys::pack(id));
+        self.remove(&keys::contents(id), set)?;
+        self.remove(&keys::pack(id), set)?;
         Ok(Some(indexed))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::objects::{PackState, Tier};
+    use atoll_core::model::objects::Tier;
     use atoll_core::model::time::WallTime;
     use atoll_runtime::env::store::Durability;
 
@@ -258,7 +336,7 @@ mod tests {
     #[test]
     fn changes_apply_only_to_the_expected_state() {
         let store = MemoryStore::new();
-        let catalog = PackCatalog(&store);
+        let catalog = PackCatalog::local(&store);
         let apply = |change| {
             let mut set = WriteSet::new();
             catalog.apply(&change, &mut set).unwrap();

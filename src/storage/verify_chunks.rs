@@ -13,6 +13,7 @@ use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{Family, Store, StoreError};
 use serde::Serialize;
 
+use crate::chunk_demand::may_be_packed;
 use crate::chunk_references::{ReferenceStatus, all_needed_by, needed_by, reference_key, referenced_after};
 use crate::chunks::check_chunks;
 use crate::disks::Disks;
@@ -138,13 +139,7 @@ fn find_missing(store: &dyn Store, chunks: &mut VerifiedChunks) -> Result<(), St
     loop {
         let (referenced, has_more) = referenced_after(store, after)?;
         for chunk in referenced.keys() {
-            // Both indexes have the same keys.
-            let is_in = |family| {
-                store
-                    .get(family, &keys::chunk(chunk))
-                    .map(|value| value.is_some())
-            };
-            let is_stored = is_in(Family::Chunks)? || is_in(Family::Packs)?;
+let is_stored = store.get(Family::Chunks, &keys::chunk(chunk))?.is_some() || may_be_packed(store, chunk)?;
             if !is_stored && let Some(key) = needed_by(store, chunk)? {
                 chunks.missing.add(format!("{} needs {chunk}", key.row.record));
                 chunks.add_incomplete(store, chunk)?;

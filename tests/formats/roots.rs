@@ -78,6 +78,9 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_core::model::services::ownership::TargetOwner>();
     sampler.add::<atoll_core::model::services::ownership::Site>();
     sampler.add::<atoll_core::model::objects::CatalogTotals>();
+    sampler.add::<atoll_core::model::objects::ShardingState>();
+    sampler.add::<atoll_core::model::objects::SlotCopy>();
+    sampler.add::<atoll_core::model::objects::SlotPage>();
     sampler.add::<atoll_core::model::objects::PackContents>();
     sampler.add::<atoll_core::model::objects::Extent>();
     sampler.add::<atoll_core::model::objects::Pack>();

@@ -173,7 +173,7 @@ impl Holdings {
         let mut holdings = Self::default();
         for (position, disk) in disks.values().enumerate() {
             holdings.add_files(disk, 1 << position);
-            holdings.add_catalog(PackCatalog(disk.contents()));
+            holdings.add_catalog(PackCatalog::partial(disk.contents()));
         }
         for path in world
             .external()

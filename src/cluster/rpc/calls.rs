@@ -18,7 +18,7 @@ use atoll_core::model::cluster::{Epoch, ExposureReport, LinkUsage, Proposal, Reg
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::objects::{
     ChunkId, ChunkScope, Evidence, PackChange, PackDescription, QuarantineAction, QuarantineReport,
-    Reclaimable, Shard, ShardId, ShardState, StorageReport, Tier,
+    Reclaimable, Shard, ShardId, ShardState, SlotPage, SlotQuery, SlotSet, StorageReport, Tier,
 };
 use atoll_core::model::records::{RowId, Version};
 use atoll_core::model::request::Request;
@@ -90,6 +90,9 @@ define_rpcs! {
         PackRequest::Survey { chunks, is_linearizable };
     SurveyReleases(chunks: Vec<ChunkId>, is_linearizable: bool) -> RpcResult<ReleaseSurvey> =
         PackRequest::SurveyReleases { chunks, is_linearizable };
+    ReadSlots(version: u64, queries: Vec<SlotQuery>) -> RpcResult<Vec<Option<SlotPage>>> =
+        PackRequest::ReadSlots(version, queries);
+    SyncSlots(revision: u64) -> RpcResult<SlotSet> = PackRequest::SyncSlots(revision);
     GetStorageReport -> RpcResult<StorageReport> = PackRequest::Report;
     GetReclaimable -> RpcResult<Reclaimable> = PackRequest::Reclaimable;
     GetEvidence(ids: Vec<ChunkId>) -> RpcResult<Vec<Evidence>> = PackRequest::Evidence(ids);

@@ -145,6 +145,9 @@ pub struct StorageOptions {
     pub repair_after: Duration,
     /// `read_cache_bytes`, default 64 MiB, 0 to 1 TiB: memory for warm and cold chunks.
     pub read_cache_bytes: u64,
+    /// `unsharded_catalog_rows`, default 10,000, 0 to 1,000,000: size up to which every node stores
+    /// the whole pack catalog, so that locating a chunk needs no request.
+    pub unsharded_catalog_rows: u64,
 }
 
 impl StorageOptions {
@@ -174,6 +177,7 @@ impl StorageOptions {
             pack_interval: table.milliseconds("pack_interval_ms", 100..=DAY_MS, MINUTE_MS)?,
             repair_after: table.milliseconds("repair_after_ms", 0..=30 * DAY_MS, 10 * MINUTE_MS)?,
             read_cache_bytes: table.number("read_cache_bytes", 0..=TIB, 64 * MIB)?,
+unsharded_catalog_rows: table.number("unsharded_catalog_rows", 0..=1_000_000, 10_000)?,
         })
     }
 }

@@ -11,7 +11,7 @@ use crate::format::codec::{self, DecodeError};
 use crate::model::limits;
 use crate::model::objects::{
     ChunkId, ChunkOwner, ChunkRelease, Demand, PackChange, PackDescription, QuarantineAction, Shard, ShardId,
-    Tier,
+    SlotQuery, Tier,
 };
 use crate::model::partitions::PartitionSet;
 
@@ -73,6 +73,12 @@ pub enum PackRequest {
     ReleaseUpload { chunks: Vec<ChunkId>, age_ms: u64 },
     /// Returns whether the node's rows reference a chunk that it has yet to fetch.
     HasMissingChunks,
+    /// Reads from catalog slots that include the batch with this number. The response may cover only
+    /// the first queries, and has `None` for a slot of which the node has no such copy.
+    ReadSlots(u64, Vec<SlotQuery>),
+    /// Stores the sealed batch of the catalog, and returns the node's slots that are up to date at
+    /// this revision of the sharding state.
+    SyncSlots(u64),
 }
 
 impl PackRequest {
@@ -91,7 +97,9 @@ impl PackRequest {
             | Self::SurveyReleases { chunks, .. }
             | Self::ReleaseUpload { chunks, .. }
             | Self::Evidence(chunks) => chunks.len() <= limits::CHUNK_PAGE_MAX,
+            Self::ReadSlots(_, queries) => queries.len() <= limits::CHUNK_PAGE_MAX,
             Self::DeleteShard(_)
+| Self::SyncSlots(_)
             | Self::Report
             | Self::Reclaimable
             | Self::HasMissingChunks

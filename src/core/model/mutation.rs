@@ -421,6 +421,8 @@ pub enum Mutation {
     AdoptCorruptDownload,
     /// The sweep deletes the shards of a pack that is still being written.
     SweepShardsInFlight,
+    /// A catalog row that other nodes store is treated as absent.
+    IgnoreRemoteCatalogRows,
     /// The sweep deletes the shards of a pack that is not in the catalog.
     SweepUnknownShards,
     /// The safety check for stopping or destroying a node ignores object data.

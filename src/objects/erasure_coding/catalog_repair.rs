@@ -8,22 +8,24 @@ use atoll_core::model::{RequestError, limits};
 
 use crate::erasure_coding::orphans::Orphans;
 
-/// Checks this node's replica of the catalog, and repairs all replicas.
+/// Checks this node's part of the catalog, and repairs all replicas.
 pub(crate) async fn run(orphans: &Orphans<'_>) -> Result<(), RequestError> {
     let region = orphans.region;
     region.catch_up().await?;
     let mut range = keys::full_range();
+    range.to = keys::slot_range(u8::MAX).to;
     loop {
         let rest = range.clone();
         let corrupt = region.catalog(move |catalog| catalog.corrupt_keys(&rest)).await?;
         let Some(last) = corrupt.last() else { break };
         range.from = [last.as_slice(), &[0]].concat();
-        discard(orphans, corrupt).await?;
+        let rows = corrupt.iter().map(|key| keys::without_slot(key).to_vec()).collect();
+discard(orphans, rows).await?;
     }
     let mut after = None;
     let mut unusable = Vec::new();
     let mut result = Ok(());
-    while let Some(packs) = region.next_page(&mut after).await? {
+    while let Some(packs) = region.next_owned_page(&mut after).await? {
         if !region.chunks.has_packs() {
             discard(orphans, Vec::new()).await?;
         }

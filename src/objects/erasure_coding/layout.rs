@@ -72,7 +72,7 @@ fn candidate(node: NodeId, zone: Option<Zone>, disks: &[DiskReport], tier: Tier)
     }
 }
 
-fn staying_nodes(region: &PackRegion) -> Vec<NodeId> {
+pub(super) fn staying_nodes(region: &PackRegion) -> Vec<NodeId> {
     let staying = region.raft.as_ref().map(|raft| raft.router.staying_nodes());
     staying.unwrap_or_else(|| vec![region.identity.node])
 }

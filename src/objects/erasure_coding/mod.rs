@@ -13,6 +13,7 @@
 //! - `sweeper` runs `shard_sweep` and `cold_sweep`, which find the data that the catalog does not
 //!   list. `orphans` adopts, quarantines or deletes that data.
 //! - `catalog_repair` handles corrupt and missing entries of the catalog.
+//! - `catalog_sharder` divides the catalog among the nodes, and `catalog_share` keeps a node's part.
 //! - `scrubber` verifies stored data.
 //!
 //! Each pack has a *custodian*, the node that compacts and repairs it. Nodes can briefly disagree
@@ -27,6 +28,8 @@
 //!    Data that is merely missing from the catalog is quarantined (decision 0096).
 
 mod catalog_repair;
+mod catalog_sharder;
+pub(crate) mod catalog_share;
 mod codec;
 mod compactor;
 mod inspector;
@@ -83,6 +86,10 @@ pub(crate) fn start(
 ) -> Compactor {
     let region = Arc::clone(&reader.region);
     let schedule = Schedule::every(region.options.pack_interval);
+    let sharder = catalog_sharder::Sharder::new(Arc::clone(&region), Arc::clone(&entropy));
+    let keeper = catalog_share::ShareKeeper::new(Arc::clone(&region));
+    supervisor.spawn_worker(Spec::new("catalog-sharder"), schedule, move || sharder.clone());
+    supervisor.spawn_worker(Spec::new("catalog-share"), schedule, move || keeper.clone());
     let writer = Arc::new(PackWriter::new(Arc::clone(reader), quotas, entropy));
     let packer = packer::Packer {
         region: Arc::clone(&region),

@@ -23,16 +23,18 @@ use atoll_core::model::{RequestError, limits};
 use atoll_replication::multiraft::{CallKind, RaftHandles};
 use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::store::StoreError;
 use atoll_runtime::env::{Clock as _, ClusterClock, ShardStore, error_chain};
 use atoll_runtime::supervision::Throttle;
 use atoll_storage::partition::ReadError;
-use atoll_storage::{Database, DemandReader, NodeChunks, PackCatalog, crc64};
+use atoll_storage::{CatalogSlots, Database, DemandReader, NodeChunks, PackCatalog, crc64};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
+use crate::erasure_coding::catalog_share::{self, ShareState};
 use crate::erasure_coding::layout::Outages;
 use crate::erasure_coding::survey::{self, SurveyConsistency};
 use crate::erasure_coding::sweep_state::{Sweep, SweepState};
@@ -43,6 +45,21 @@ pub(crate) const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT
 /// Converts a local storage error.
 pub(crate) fn unavailable(error: impl std::error::Error + 'static) -> RequestError {
     RequestError::unavailable(error_chain(&error))
+}
+
+fn catalog_error(error: ReadError) -> RequestError {
+    match error {
+        ReadError::Store(StoreError::Remote(reason)) => RequestError::unavailable(reason),
+        error => error.into(),
+    }
+}
+
+/// Commits a change through the system partition, which this node must lead.
+pub(super) async fn propose_to(system: &PartitionHandle, change: PackChange) -> Result<(), RequestError> {
+    let (done, result) = oneshot::channel();
+    system.send(PartitionMessage::Maintain(Maintenance::ChangePack(Box::new(change)), Some(done)));
+    let result = result.await.unwrap_or_else(|_| Err("the partition has stopped".to_owned()));
+    result.map_err(|reason| RequestError::unavailable(format!("cannot change the pack catalog: {reason}")))
 }
 
 /// The reason for retiring a pack.
@@ -59,6 +76,8 @@ pub(crate) enum RetirementCause {
 pub struct StorageStats {
     pub tally: Mutex<StorageTally>,
     pub sweeps: SweepState,
+    /// Number of rows of the pack catalog on this node.
+    pub catalog_rows: Mutex<u64>,
     /// Empty in a placement's engine.
     pub placements: Counterparts<Self>,
     /// Notified when a durability survey finds stripes that can be repaired.
@@ -97,6 +116,7 @@ pub struct PackRegion {
     /// The system partition. The lock is held for each change, because the partition's queue keeps
     /// only the latest change.
     pub(crate) system: tokio::sync::Mutex<PartitionHandle>,
+    pub(crate) share: ShareState,
     pub(crate) outages: Mutex<Outages>,
     pub levels: Arc<FeatureLevels>,
     /// Serializes the adoption and the deletion of local shards that the catalog does not list.
@@ -104,18 +124,31 @@ pub struct PackRegion {
 }
 
 impl PackRegion {
-    /// Reads this node's replica of the catalog, which may be outdated.
+    pub(crate) fn slots(&self) -> CatalogSlots<'_> {
+CatalogSlots(self.database.store.as_ref())
+}
+
+    /// Reads the catalog, which may be outdated. `read` is repeated if it needs rows of other nodes.
     pub(crate) async fn catalog<T: Send + 'static>(
         &self,
-        read: impl FnOnce(PackCatalog<'_>) -> Result<T, ReadError> + Send + 'static,
+        read: impl FnOnce(PackCatalog<'_>) -> Result<T, ReadError> + Clone + Send + 'static,
     ) -> Result<T, RequestError> {
-        Ok(self.database.run(|store| read(PackCatalog(store))).await??)
+        self.chunks.catalog.read(read).await.map_err(catalog_error)
     }
 
     /// Returns the page of the catalog that follows `after`, and advances the cursor.
     pub async fn next_page(&self, after: &mut Option<PackId>) -> Result<Option<Vec<Pack>>, RequestError> {
         let cursor = *after;
         let page = self.catalog(move |catalog| catalog.page(cursor)).await?;
+        *after = page.last().map(|pack| pack.id);
+        Ok(after.map(|_| page))
+    }
+
+    /// Like [`Self::next_page`], but skips the slots that this node does not own.
+    pub(crate) async fn next_owned_page(&self, after: &mut Option<PackId>) -> Result<Option<Vec<Pack>>, RequestError> {
+        let cursor = *after;
+        let node = self.identity.node;
+        let page = self.catalog(move |catalog| catalog.page_in(catalog.slots().owned_by(node)?, cursor)).await?;
         *after = page.last().map(|pack| pack.id);
         Ok(after.map(|_| page))
     }
@@ -214,6 +247,11 @@ impl PackRegion {
                     .store_shard(shard, description.tier, bytes, Some(description))
                     .await,
             ),
+            PackRequest::ReadSlots(version, queries) => {
+                let read = self.catalog(move |catalog| catalog.slots().respond(version, &queries));
+                calls::ReadSlots::respond(&read.await)
+            }
+            PackRequest::SyncSlots(revision) => calls::SyncSlots::respond(&catalog_share::sync(self, revision).await),
             PackRequest::ListShards(bucket) => {
                 calls::ListShards::respond(&self.shards.list(bucket).await.map_err(unavailable))
             }
@@ -272,16 +310,8 @@ impl PackRegion {
 
     async fn propose(&self, change: PackChange) -> Result<(), RequestError> {
         let system = self.system.lock().await;
-        let (done, result) = oneshot::channel();
-        system.send(PartitionMessage::Maintain(
-            Maintenance::ChangePack(Box::new(change)),
-            Some(done),
-        ));
-        let result = result
-            .await
-            .unwrap_or_else(|_| Err("the partition has stopped".to_owned()));
-        result
-            .map_err(|reason| RequestError::unavailable(format!("cannot change the pack catalog: {reason}")))
+        let change = self.chunks.catalog.resolve(change).await.map_err(catalog_error)?;
+        propose_to(&system, change).await
     }
 
     /// Commits a change. Returns `false` if another change has preceded or superseded it.
@@ -289,7 +319,7 @@ impl PackRegion {
         let (id, expected) = match &change {
             PackChange::Put(pack, _) => (pack.id, Some(pack.clone())),
             PackChange::Delete { id, .. } | PackChange::Destroy { id, .. } => (*id, None),
-            PackChange::Discard { .. } => return self.submit(change).await.map(|()| true),
+            PackChange::Discard { .. } | PackChange::Resolved { .. } | PackChange::Shard { .. } => return self.submit(change).await.map(|()| true),
         };
         self.submit(change).await?;
         let stored = self

@@ -112,9 +112,10 @@ impl MembershipReconciler {
         })
     }
 
-    /// Returns whether a reachable node in `members` still has shards that must move elsewhere.
+    /// Returns whether a reachable node in `members` still has shards or catalog slots to hand over.
     fn any_member_has_shards(&self, members: &BTreeSet<MemberId>) -> bool {
-        let totals = PackCatalog(self.database.store.as_ref()).totals();
+        let catalog = PackCatalog::local(self.database.store.as_ref());
+let totals = catalog.totals();
         let has_shards = |node| {
             totals.as_ref().map_or(true, |totals| {
                 totals.iter().any(|totals| totals.shards.contains_key(node))
@@ -123,7 +124,8 @@ impl MembershipReconciler {
         let reachable = self.consensus.reachable_peers();
         members
             .iter()
-            .any(|member| reachable.contains(&member.node) && has_shards(&member.node))
+            .filter(|member| reachable.contains(&member.node))
+.any(|member| has_shards(&member.node) || catalog.slots().depends_on(member.node).unwrap_or(true))
     }
 
     /// Executes a membership step. Not cancel safe.

@@ -194,6 +194,9 @@ pub enum StoreError {
          open a new view"
     )]
     ViewExpired,
+    /// The data is stored on other nodes, and cannot be read now.
+    #[error("{0}")]
+    Remote(String),
     /// The store was closed during the call.
     #[error("the store is closed")]
     Closed,

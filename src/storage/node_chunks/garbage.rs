@@ -12,14 +12,10 @@ use atoll_runtime::env::store::{Store, StoreError};
 use atoll_runtime::env::{ChunkError, IsUsed};
 
 use super::{NodeChunks, store_error};
-use crate::chunk_demand::DemandReader;
+use crate::chunk_demand::{DemandReader, may_be_packed};
 use crate::chunk_markers::{Garbage, GarbageScan, marker, read_releases, release_unknown};
 use crate::chunk_references::{PART_MARKER, ReferenceStatus, reference_key, referenced_after};
 use crate::pack_catalog::PackCatalog;
-
-fn is_packed(store: &dyn Store, chunk: &ChunkId) -> Result<bool, StoreError> {
-    Ok(PackCatalog(store).locate(chunk).map_err(store_error)?.is_some())
-}
 
 impl NodeChunks {
     /// Like [`Self::unreferenced_after`], but omits the chunks in quarantine.
@@ -129,10 +125,14 @@ impl NodeChunks {
     pub async fn release(&self, ids: &[ChunkId], idle: Duration) -> Result<u64, ChunkError> {
         let store = Arc::clone(&self.database.store);
         let now = self.clock.now();
+        let wanted = ids.to_vec();
+        let fetching = self.catalog.prefetch(move |catalog| wanted.iter().try_for_each(|id| catalog.locate(id).map(drop)));
+        // If these rows become outdated before the removal, the replicas are kept.
+        let lookups = fetching.await.map_err(store_error)?;
         let is_used = move |chunk: &ChunkId| {
             let store = store.as_ref();
             Ok(!DemandReader { store, now }
-                .is_covered(chunk)
+                .is_covered(PackCatalog::exact(store, &lookups), chunk)
                 .map_err(store_error)?)
         };
         self.chunks.remove(ids, idle, Arc::new(is_used)).await
@@ -198,17 +198,18 @@ impl NodeChunks {
             return Ok(());
         }
         let infos = self.chunks.describe(&chunks).await?;
-        let read = move |store: &dyn Store| {
+        let read = move |catalog: PackCatalog<'_>| {
+let store = catalog.store;
             let mut changes = Vec::new();
             for (chunk, info) in chunks.into_iter().zip(infos) {
-                let is_gone = info.is_none() && !is_packed(store, &chunk)?;
+                let is_gone = info.is_none() && catalog.locate(&chunk)?.is_none();
                 if is_gone || ReferenceStatus::read(store, &chunk)?.has_owner {
                     changes.push(marker(chunk, None));
                 }
             }
             Ok(changes)
         };
-        Ok(self.apply_changes(self.read_index(read).await?).await?)
+        Ok(self.apply_changes(self.read_catalog(read).await?).await?)
     }
 
     /// Copies the release record of a manifest to its packed chunks, which outlive the manifest.
@@ -218,7 +219,7 @@ impl NodeChunks {
             for chunk in listed {
                 let status = ReferenceStatus::read(store, &chunk)?;
                 let is_recorded = status.unused_since.is_some() && status.held_since.is_none();
-                if status.is_released && !is_recorded && is_packed(store, &chunk)? {
+                if status.is_released && !is_recorded && may_be_packed(store, &chunk)? {
                     let value = if status.is_deleted { &[][..] } else { PART_MARKER };
                     changes.push(marker(chunk, Some(value.to_vec())));
                 }

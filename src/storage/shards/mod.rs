@@ -465,7 +465,7 @@ impl FileShards {
     /// Fails if the catalog is unreadable.
     pub fn verify(&self, store: &dyn Store, node: NodeId) -> Result<Vec<ShardError>, ReadError> {
         let mut errors = Vec::new();
-        let mut page = PackCatalog(store).page(None)?;
+        let mut page = PackCatalog::partial(store).page(None)?;
         while let Some(last) = page.last().filter(|_| errors.len() < limits::CORRUPT_CHUNKS_MAX) {
             for stripe in page
                 .iter()
@@ -477,7 +477,14 @@ impl FileShards {
                     local.filter_map(|shard| self.files.read(shard.id, &(0..stripe.shard_bytes)).err()),
                 );
             }
-            page = PackCatalog(store).page(Some(last.id))?;
+            page = PackCatalog::partial(store).page(Some(last.id))?;
+        }
+        // The records of the remaining shards are on other nodes.
+        for id in (0..=u8::MAX).flat_map(|bucket| self.files.list(bucket)) {
+            if errors.len() < limits::CORRUPT_CHUNKS_MAX && PackCatalog::local(store).pack(id.pack).is_err() {
+                let len = self.files.data_bytes(id).unwrap_or(1);
+                errors.extend(self.files.read(id, &(0..len)).err());
+            }
         }
         Ok(errors)
     }

@@ -114,6 +114,8 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("objects/scrubber", Worker, false, Nothing),
     ("objects/access-logs", Worker, false, Nothing),
     ("objects/imports", Worker, false, Nothing),
+    ("packs/catalog-sharder", Worker, false, Nothing),
+    ("packs/catalog-share", Worker, false, Nothing),
     ("packs/packer", Worker, false, Nothing),
     ("packs/compactor", Worker, false, Nothing),
     ("packs/repairer", Worker, false, Nothing),

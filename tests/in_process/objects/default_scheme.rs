@@ -23,7 +23,7 @@ fn region(nodes: usize) -> ClusterBuilder {
 }
 
 fn packs(node: &ClusterNode) -> Vec<Pack> {
-    PackCatalog(&*node.disk.store).page(None).unwrap()
+    PackCatalog::local(&*node.disk.store).page(None).unwrap()
 }
 
 /// Waits until the replicas are released and all packs have `scheme`, which is `None` if cold.

@@ -2,6 +2,7 @@
 
 mod basics;
 mod buckets;
+mod catalog_sharding;
 mod default_scheme;
 mod durability;
 mod exposure;

@@ -26,7 +26,7 @@ pub(crate) fn packing(builder: ClusterBuilder, cold: &Arc<MemoryCold>) -> Cluste
 }
 
 pub(crate) fn active_packs(node: &ClusterNode) -> Vec<Pack> {
-    let mut packs = PackCatalog(&*node.disk.store).page(None).unwrap();
+    let mut packs = PackCatalog::local(&*node.disk.store).page(None).unwrap();
     packs.retain(Pack::is_active);
     packs
 }

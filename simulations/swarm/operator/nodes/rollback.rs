@@ -174,7 +174,7 @@ fn delete_foreign_objects(world: &World, region: RegionId) {
         let totals = holdings
             .disks
             .values()
-            .find_map(|disk| PackCatalog(disk.contents()).totals().ok()?);
+            .find_map(|disk| PackCatalog::local(disk.contents()).totals().ok()?);
         let current = totals.map(|totals| totals.id.to_string());
         for path in holdings
             .packs

@@ -4,7 +4,7 @@
 //! Each function returns the offset at which that data starts, or `None` if the key has none. The
 //! functions accept any input, because the bounds of a range need not be valid keys.
 
-use crate::format::keys::{KeyReader, chunks, purge, search};
+use crate::format::keys::{KeyReader, chunks, packs, purge, search};
 use crate::model::records::rows::Collection;
 
 /// Size of the partition ID that starts a row key.
@@ -50,7 +50,12 @@ pub fn in_chunks(key: &[u8]) -> Option<usize> {
 /// Locates the content hash in a key of the pack catalog.
 #[must_use]
 pub fn in_packs(key: &[u8]) -> Option<usize> {
-    (key.first() == Some(&chunks::CHUNK_TAG)).then_some(1 + CHUNK_SCOPE_BYTES)
+    match key {
+        [chunks::CHUNK_TAG, ..] => Some(1 + CHUNK_SCOPE_BYTES),
+        // The slot is a byte of the hash.
+        [packs::SLOT_TAG, _, chunks::CHUNK_TAG, ..] => Some(1),
+        _ => None,
+    }
 }
 
 /// Locates the content hash in a chunk reference.

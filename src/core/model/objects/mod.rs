@@ -9,9 +9,11 @@
 //! - `chunk`, `missing_chunks`, `transfer_window`: chunk addresses, and the scheduling of
 //!   transfers.
 //! - `pack`, `striping`, `storage_report`: erasure coding and shard placement (decision 0092).
+//! - `catalog_slots`: the division of the pack catalog among nodes (decision 0147).
 //! - `quarantine`: stored data that no record lists or deletes (decision 0096).
 
 pub mod bucket;
+mod catalog_slots;
 mod chunk;
 pub mod import;
 mod lifecycle;
@@ -29,6 +31,7 @@ mod storage_report;
 pub(crate) mod striping;
 pub mod transfer_window;
 
+pub use catalog_slots::{CatalogRows, ShardingState, ShardingStep, SlotCopy, SlotPage, SlotQuery, SlotSet, SlotVersion};
 pub use chunk::{Chunk, ChunkId, ChunkOwner, ChunkScope};
 pub use lifecycle::{
     Day, Expiration, ExpirationCandidate, ExpirationRule, ExpiredKind, NoncurrentExpiration,

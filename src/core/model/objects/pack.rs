@@ -1,8 +1,8 @@
 //! Records of the pack catalog (decision 0092).
 //!
 //! A *pack* is an immutable group of chunks. It is stored either as one erasure-coded *stripe* on
-//! the region's nodes, or as one object in the cold store. The catalog is part of the system
-//! partition's Raft state. It is local to the region, and appears in no row or digest.
+//! the region's nodes, or as one object in the cold store. The catalog changes through the system
+//! partition's Raft log. It is local to the region, and appears in no row or digest.
 //!
 //! ```text
 //! Writing ──> Active <──> Retired ──> deleted
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::NodeId;
 use crate::model::limits;
+use crate::model::objects::catalog_slots::ShardingStep;
 use crate::model::objects::chunk::ChunkId;
 use crate::model::objects::storage_class::Tier;
 use crate::model::objects::striping::Scheme;
@@ -257,9 +258,33 @@ pub enum PackChange {
     /// Removes keys whose values are corrupt on some node, and recomputes the totals. The change is
     /// unconditional, so that all replicas are equal afterward. Requires feature level 3.
     Discard { catalog: PackId, keys: Vec<Vec<u8>> },
+    /// A change to a pack, with the rows that it reads from the slots of a sharded catalog. Has no
+    /// effect if it reads any other row from a slot. Requires feature level 3.
+    Resolved {
+        pack: PackId,
+        /// The batch number at which `rows` were read. A later batch invalidates them.
+        version: u64,
+        /// Keys with their values, or `None` for absent keys.
+        rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+        /// The encoded change. A recursive type would let a peer overflow the decoder's stack.
+        change: Vec<u8>,
+    },
+    /// Changes the sharding state if it has this revision. Requires feature level 3.
+    Shard { revision: u64, step: ShardingStep },
 }
 
 impl PackChange {
+    /// Returns the pack whose record the change stores or removes.
+    #[must_use]
+    pub fn pack(&self) -> Option<PackId> {
+        match self {
+            Self::Put(pack, _) => Some(pack.id),
+            Self::Delete { id, .. } | Self::Destroy { id, .. } => Some(*id),
+            Self::Resolved { pack, .. } => Some(*pack),
+            Self::Discard { .. } | Self::Shard { .. } => None,
+        }
+    }
+
     /// Returns a change whose only effect is to set the [ID](CatalogTotals::id) of an empty catalog.
     #[must_use]
     pub fn initialize(id: PackId) -> Self {
@@ -275,6 +300,8 @@ impl PackChange {
     pub fn is_valid(&self) -> bool {
         let (pack, contents) = match self {
             Self::Put(pack, contents) => (pack, contents),
+            // Only the leader creates these changes.
+            Self::Resolved { .. } | Self::Shard { .. } => return false,
             Self::Discard { keys, .. } => return keys.len() <= limits::CHUNK_PAGE_MAX,
             Self::Delete { released, .. } | Self::Destroy { released, .. } => {
                 return released.len() <= limits::PACK_CHUNKS_MAX;

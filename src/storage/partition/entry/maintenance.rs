@@ -46,7 +46,7 @@ impl EntryBuilder<'_> {
 
     /// Changes the pack catalog, unless the change's condition fails.
     pub fn change_pack(&mut self, change: Box<PackChange>) -> Result<(), EntryError> {
-        self.unpacked = PackCatalog(self.rows.store).apply(&change, &mut self.writes)?;
+        self.unpacked = PackCatalog::local(self.rows.store).apply(&change, &mut self.writes)?;
         self.entry.pack_change = Some(change);
         Ok(())
     }

@@ -71,7 +71,7 @@ impl ObjectLayer {
             unlisted_shards: tokio::sync::Mutex::default(),
         };
         let packs = Arc::new(PackReader::new(Arc::new(region), cold));
-node.chunks.catalog.connect(&packs.region);
+        node.chunks.catalog.connect(&packs.region);
         let local_chunks = component!(LocalChunks:
             node.{identity, clock, database, chunks, peers, groups, partitions, admissions, quotas}, packs);
         let chunk_replicator = component!(ChunkReplicator:

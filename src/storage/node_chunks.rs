@@ -231,12 +231,10 @@ impl NodeChunks {
         }
         let now = self.clock.now();
         self.read_catalog(move |catalog| {
-let store = catalog.store;
+            let store = catalog.store;
             let mut uncovered = BTreeSet::new();
             for chunk in chunks {
-                if !(DemandReader { store, now })
-                    .is_covered(catalog, &chunk)?
-                {
+                if !(DemandReader { store, now }).is_covered(catalog, &chunk)? {
                     uncovered.insert(chunk);
                 }
             }
@@ -248,7 +246,10 @@ let store = catalog.store;
     /// Returns whether the region has ever written a pack. Costs one point read.
     #[must_use]
     pub fn has_packs(&self) -> bool {
-        !matches!(PackCatalog::local(self.database.store.as_ref()).totals(), Ok(None))
+        !matches!(
+            PackCatalog::local(self.database.store.as_ref()).totals(),
+            Ok(None)
+        )
     }
 
     /// Returns `chunks` and the chunks that the stored manifests among them list. A row that adds a
@@ -293,10 +294,14 @@ let store = catalog.store;
     /// [`ChunkError::Store`].
     pub async fn list_with_packs(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
         let replicas = self.chunks.list(after).await?.ids;
-        let packed = self.read_catalog(move |catalog| catalog.chunks_after(after)).await?;
+        let packed = self
+            .read_catalog(move |catalog| catalog.chunks_after(after))
+            .await?;
         // A short page does not end the index, so later replicas belong to the next page.
         let last = packed.last().copied();
-        let replicas = replicas.into_iter().filter(|id| last.is_none_or(|last| *id <= last));
+        let replicas = replicas
+            .into_iter()
+            .filter(|id| last.is_none_or(|last| *id <= last));
         let ids: BTreeSet<ChunkId> = replicas.chain(packed).collect();
         let ids: Vec<ChunkId> = ids.into_iter().take(limits::CHUNK_PAGE_MAX).collect();
         let next = ids.last().copied();

@@ -9,7 +9,10 @@ use std::ops::ControlFlow;
 use atoll_core::format::keys::{KeyRange, chunks, packs as keys};
 use atoll_core::format::packs::{decode, encode};
 use atoll_core::model::limits;
-use atoll_core::model::objects::{CatalogTotals, ChunkId, Extent, Pack, PackChange, PackContents, PackId, PackState, SlotPage, SlotQuery, SlotSet};
+use atoll_core::model::objects::{
+    CatalogTotals, ChunkId, Extent, Pack, PackChange, PackContents, PackId, PackState, SlotPage, SlotQuery,
+    SlotSet,
+};
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 use serde::de::DeserializeOwned;
 
@@ -36,18 +39,27 @@ pub struct PackCatalog<'a> {
 impl<'a> PackCatalog<'a> {
     /// Returns a catalog that fails to read the rows on other nodes. See [`CatalogReader`].
     pub fn local(store: &'a dyn Store) -> Self {
-        Self { store, source: Source::Local }
+        Self {
+            store,
+            source: Source::Local,
+        }
     }
 
     /// Returns a catalog that omits the rows on other nodes, for inspecting a stopped node. The
     /// absence of a row proves nothing.
     pub fn partial(store: &'a dyn Store) -> Self {
-        Self { store, source: Source::Partial }
+        Self {
+            store,
+            source: Source::Partial,
+        }
     }
 
     /// Returns a catalog that omits the rows of slots unless `lookups` has their current values.
     pub(crate) fn exact(store: &'a dyn Store, lookups: &'a Lookups) -> Self {
-        Self { store, source: Source::Exact(lookups) }
+        Self {
+            store,
+            source: Source::Exact(lookups),
+        }
     }
 
     #[must_use]
@@ -137,7 +149,9 @@ impl<'a> PackCatalog<'a> {
             return Ok(None);
         };
         // A slot can be ahead of this node's buffer, in which the pack is still being written.
-        let pack = self.pack(id)?.filter(|pack| !matches!(pack.state, PackState::Writing(_)));
+        let pack = self
+            .pack(id)?
+            .filter(|pack| !matches!(pack.state, PackState::Writing(_)));
         Ok(pack.map(|pack| (pack, extent)))
     }
 
@@ -180,14 +194,19 @@ impl<'a> PackCatalog<'a> {
             cold_packs: 0,
             shards: [].into(),
         };
-        scan(self.store, Family::Packs, &keys::packs_after(None), |key, value| {
-            if !discarded.contains(key)
-                && let Ok(pack) = decode::<Pack>(value)
-            {
-                totals.add_pack(&pack);
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
+        scan(
+            self.store,
+            Family::Packs,
+            &keys::packs_after(None),
+            |key, value| {
+                if !discarded.contains(key)
+                    && let Ok(pack) = decode::<Pack>(value)
+                {
+                    totals.add_pack(&pack);
+                }
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         if discarded.last().is_some_and(|key| **key >= keys::BATCH[..]) {
             // The slots are unusable without their state, so their packs must be adopted again.
             set.delete(Family::Packs, &keys::SHARDED);
@@ -216,10 +235,19 @@ impl<'a> PackCatalog<'a> {
             PackChange::Shard { revision, step } => {
                 return self.slots().apply(*revision, step, set).map(|()| Vec::new());
             }
-            PackChange::Resolved { version, rows, change, .. } => {
+            PackChange::Resolved {
+                version,
+                rows,
+                change,
+                ..
+            } => {
                 for (key, value) in rows {
                     let Some(slot) = keys::slot_of(key) else { continue };
-                    let query = SlotQuery { slot, from: key.clone(), until: None };
+                    let query = SlotQuery {
+                        slot,
+                        from: key.clone(),
+                        until: None,
+                    };
                     let mut page = SlotPage::default();
                     page.rows.extend(value.clone().map(|value| (key.clone(), value)));
                     lookups.fetched.insert(query, (*version, page));
@@ -242,7 +270,9 @@ impl<'a> PackCatalog<'a> {
 
     fn apply_to_pack(self, change: &PackChange, set: &mut WriteSet) -> Result<Vec<ChunkId>, ReadError> {
         let (id, expected, after) = match change {
-            PackChange::Discard { .. } | PackChange::Resolved { .. } | PackChange::Shard { .. } => return Ok(Vec::new()),
+            PackChange::Discard { .. } | PackChange::Resolved { .. } | PackChange::Shard { .. } => {
+                return Ok(Vec::new());
+            }
             PackChange::Put(pack, _) => (pack.id, pack.revision.wrapping_sub(1), Some(pack)),
             PackChange::Delete { id, revision, .. } | PackChange::Destroy { id, revision, .. } => {
                 (*id, *revision, None)

@@ -139,7 +139,8 @@ fn find_missing(store: &dyn Store, chunks: &mut VerifiedChunks) -> Result<(), St
     loop {
         let (referenced, has_more) = referenced_after(store, after)?;
         for chunk in referenced.keys() {
-let is_stored = store.get(Family::Chunks, &keys::chunk(chunk))?.is_some() || may_be_packed(store, chunk)?;
+            let is_stored =
+                store.get(Family::Chunks, &keys::chunk(chunk))?.is_some() || may_be_packed(store, chunk)?;
             if !is_stored && let Some(key) = needed_by(store, chunk)? {
                 chunks.missing.add(format!("{} needs {chunk}", key.row.record));
                 chunks.add_incomplete(store, chunk)?;

@@ -163,7 +163,10 @@ fn check_no_garbage(_: &RegionConfig, holdings: &Holdings) -> Result<(), String>
             }
         }
         for chunk in disk.chunks().ids() {
-            let location = holdings.disks.values().find_map(|disk| PackCatalog::local(disk.contents()).locate(&chunk).ok()?);
+            let location = holdings
+                .disks
+                .values()
+                .find_map(|disk| PackCatalog::local(disk.contents()).locate(&chunk).ok()?);
             let is_encoded = location.is_some_and(|(pack, _)| pack.tier == Tier::Hot);
             if !holdings.needed.contains_key(&chunk) || (is_encoded && !holdings.manifests.contains(&chunk)) {
                 return Err(format!(

@@ -177,7 +177,7 @@ impl StorageOptions {
             pack_interval: table.milliseconds("pack_interval_ms", 100..=DAY_MS, MINUTE_MS)?,
             repair_after: table.milliseconds("repair_after_ms", 0..=30 * DAY_MS, 10 * MINUTE_MS)?,
             read_cache_bytes: table.number("read_cache_bytes", 0..=TIB, 64 * MIB)?,
-unsharded_catalog_rows: table.number("unsharded_catalog_rows", 0..=1_000_000, 10_000)?,
+            unsharded_catalog_rows: table.number("unsharded_catalog_rows", 0..=1_000_000, 10_000)?,
         })
     }
 }

@@ -99,7 +99,7 @@ impl PackRequest {
             | Self::Evidence(chunks) => chunks.len() <= limits::CHUNK_PAGE_MAX,
             Self::ReadSlots(_, queries) => queries.len() <= limits::CHUNK_PAGE_MAX,
             Self::DeleteShard(_)
-| Self::SyncSlots(_)
+            | Self::SyncSlots(_)
             | Self::Report
             | Self::Reclaimable
             | Self::HasMissingChunks

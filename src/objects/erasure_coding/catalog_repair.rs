@@ -19,8 +19,11 @@ pub(crate) async fn run(orphans: &Orphans<'_>) -> Result<(), RequestError> {
         let corrupt = region.catalog(move |catalog| catalog.corrupt_keys(&rest)).await?;
         let Some(last) = corrupt.last() else { break };
         range.from = [last.as_slice(), &[0]].concat();
-        let rows = corrupt.iter().map(|key| keys::without_slot(key).to_vec()).collect();
-discard(orphans, rows).await?;
+        let rows = corrupt
+            .iter()
+            .map(|key| keys::without_slot(key).to_vec())
+            .collect();
+        discard(orphans, rows).await?;
     }
     let mut after = None;
     let mut unusable = Vec::new();

@@ -43,12 +43,17 @@ struct Candidate {
 /// Chooses owners by rendezvous hashing, with at most half of them in one zone if possible.
 fn choose_owners(slot: u8, candidates: &[Candidate], count: usize) -> Vec<NodeId> {
     let score = |node: NodeId| weighted_score(slot.into(), node.as_str().as_bytes(), 1);
-    let mut scored: Vec<_> = candidates.iter().map(|candidate| (score(candidate.node), candidate)).collect();
+    let mut scored: Vec<_> = candidates
+        .iter()
+        .map(|candidate| (score(candidate.node), candidate))
+        .collect();
     scored.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     let mut per_zone = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for (_, candidate) in scored {
-        let in_zone = per_zone.entry((candidate.zone, candidate.has_failed)).or_default();
+        let in_zone = per_zone
+            .entry((candidate.zone, candidate.has_failed))
+            .or_default();
         *in_zone += 1;
         let is_crowded = candidate.zone.is_some() && *in_zone > count / 2;
         ranked.push(((candidate.has_failed, is_crowded), candidate.node));
@@ -76,7 +81,8 @@ impl Plan {
     fn new(used: SlotSet, actual: &[Vec<NodeId>], intended: &[Vec<NodeId>], nodes: &Confirmations) -> Self {
         let mut plan = Self::default();
         for ((slot, actual), intended) in (0..=u8::MAX).zip(actual).zip(intended) {
-            let has_copy = |node: &NodeId| matches!(nodes.get(node), Some(Some(slots)) if slots.contains(slot));
+            let has_copy =
+                |node: &NodeId| matches!(nodes.get(node), Some(Some(slots)) if slots.contains(slot));
             let is_complete = intended.iter().all(has_copy);
             let mut owners = intended.clone();
             if !is_complete && used.contains(slot) {
@@ -101,7 +107,10 @@ impl Plan {
         (self.degraded > 0).then(|| Condition {
             subject: Subject::Shards,
             severity: Severity::Warning,
-            summary: format!("{} slots of the pack catalog have too few confirmed copies", self.degraded),
+            summary: format!(
+                "{} slots of the pack catalog have too few confirmed copies",
+                self.degraded
+            ),
             remedy: "Start or replace the nodes that are down, and free space on full nodes.".to_owned(),
         })
     }
@@ -131,7 +140,7 @@ impl Sharder {
             intended: Vec::new(),
             intended_for: (Vec::new(), 0),
             cursor: None,
-idle: None,
+            idle: None,
         }
     }
 
@@ -141,7 +150,9 @@ idle: None,
             Coding::Fixed(scheme) => scheme.parity.max(stored_parity),
             Coding::Auto | Coding::Off => stored_parity,
         };
-        OWNERS_MIN.max(usize::from(parity) + 1).max(config.replication_factor().get())
+        OWNERS_MIN
+            .max(usize::from(parity) + 1)
+            .max(config.replication_factor().get())
     }
 
     fn update_intended(&mut self, stored_parity: u8) -> Result<(), RequestError> {
@@ -153,12 +164,17 @@ idle: None,
         let candidates = staying.iter().map(|node| Candidate {
             node: *node,
             zone: region.config.stripe_zone(*node, &staying),
-            has_failed: self.outages.get(node).is_some_and(|since| since.elapsed() >= region.options.repair_after),
+            has_failed: self
+                .outages
+                .get(node)
+                .is_some_and(|since| since.elapsed() >= region.options.repair_after),
         });
         let arguments = (candidates.collect::<Vec<_>>(), self.owner_count(stored_parity));
         if arguments != self.intended_for {
             let (candidates, count) = &arguments;
-            self.intended = (0..=u8::MAX).map(|slot| choose_owners(slot, candidates, *count)).collect();
+            self.intended = (0..=u8::MAX)
+                .map(|slot| choose_owners(slot, candidates, *count))
+                .collect();
             self.intended_for = arguments;
         }
         Ok(())
@@ -175,7 +191,10 @@ idle: None,
             return Ok(Next::Scheduled);
         }
         let limit = self.region.options.unsharded_catalog_rows;
-        let rows = self.region.catalog(move |catalog| catalog.slots().buffered_rows(limit + 1)).await?;
+        let rows = self
+            .region
+            .catalog(move |catalog| catalog.slots().buffered_rows(limit + 1))
+            .await?;
         if rows <= limit {
             return Ok(Next::Scheduled);
         }
@@ -188,7 +207,9 @@ idle: None,
     /// Makes all nodes store the sealed batch, and records the nodes that fail to respond.
     async fn confirm(&mut self, revision: u64) -> Confirmations {
         let region = &*self.region;
-        let requests = broadcast(region.reachable(), |node| region.call(node, calls::SyncSlots(revision)));
+        let requests = broadcast(region.reachable(), |node| {
+            region.call(node, calls::SyncSlots(revision))
+        });
         let mut nodes = Confirmations::new();
         for (node, response) in requests.all().await {
             nodes.insert(node, response.ok());
@@ -207,7 +228,8 @@ idle: None,
     async fn is_idle(&self, state: &ShardingState) -> Result<bool, RequestError> {
         let region = &self.region;
         let is_recent = self.idle.as_ref().is_some_and(|(since, reachable)| {
-            since.elapsed() < region.options.pack_interval * IDLE_INTERVALS && *reachable == region.reachable()
+            since.elapsed() < region.options.pack_interval * IDLE_INTERVALS
+                && *reachable == region.reachable()
         });
         let buffered = region.catalog(|catalog| catalog.slots().buffered_rows(1)).await?;
         Ok(is_recent && buffered == 0 && !state.needs_recount)
@@ -227,7 +249,10 @@ idle: None,
         self.region.conditions.set(CONDITION, plan.condition());
         if !plan.lost.is_empty() {
             let slots = plan.lost.slots().count();
-            tracing::error!(slots, "slots of the pack catalog have lost all copies; rebuilding them from the packs");
+            tracing::error!(
+                slots,
+                "slots of the pack catalog have lost all copies; rebuilding them from the packs"
+            );
         }
         if !plan.changed.is_empty() || !plan.lost.is_empty() {
             let step = ShardingStep::Assign {
@@ -242,16 +267,25 @@ idle: None,
             return Ok(Next::Scheduled);
         }
         if plan.is_waiting {
-            return Ok(Next::After(UNSETTLED_INTERVAL.min(self.region.options.pack_interval)));
+            return Ok(Next::After(
+                UNSETTLED_INTERVAL.min(self.region.options.pack_interval),
+            ));
         }
         if state.sealed.is_some() {
             let next = self.commit(revision, ShardingStep::Evict).await?;
-            return Ok(if self.cursor.is_some() { next } else { Next::Scheduled });
+            return Ok(if self.cursor.is_some() {
+                next
+            } else {
+                Next::Scheduled
+            });
         }
         let from = self.cursor.take();
-        let batch = self.region.catalog(move |catalog| catalog.slots().next_batch(from)).await?;
+        let batch = self
+            .region
+            .catalog(move |catalog| catalog.slots().next_batch(from))
+            .await?;
         if batch.rows.is_empty() {
-self.idle = Some((Instant::now(), self.region.reachable()));
+            self.idle = Some((Instant::now(), self.region.reachable()));
             return Ok(Next::Scheduled);
         }
         self.cursor = batch.next_key();
@@ -289,12 +323,18 @@ self.idle = Some((Instant::now(), self.region.reachable()));
 impl Worker for Sharder {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let region = &self.region;
-        if !region.groups.leads_group(SYSTEM_PARTITION) || !region.describes_packs() || !region.should_scan_catalog() {
+        if !region.groups.leads_group(SYSTEM_PARTITION)
+            || !region.describes_packs()
+            || !region.should_scan_catalog()
+        {
             region.conditions.set(CONDITION, None);
             self.outages.clear();
             return Ok(Next::Scheduled);
         }
-        let state = region.catalog(|catalog| catalog.slots().state()).await.map_err(external)?;
+        let state = region
+            .catalog(|catalog| catalog.slots().state())
+            .await
+            .map_err(external)?;
         match state {
             Some(state) => Box::pin(self.advance(&state)).await.map_err(external),
             None => Box::pin(self.start()).await.map_err(external),
@@ -339,7 +379,10 @@ mod tests {
         for slot in 0..=u8::MAX {
             let owners = choose_owners(slot, &candidates, OWNERS_MIN);
             let mut zones = BTreeMap::<_, usize>::new();
-            for owner in candidates.iter().filter(|candidate| owners.contains(&candidate.node)) {
+            for owner in candidates
+                .iter()
+                .filter(|candidate| owners.contains(&candidate.node))
+            {
                 assert!(!owner.has_failed);
                 *zones.entry(owner.zone).or_default() += 1;
                 *slots.entry(owner.node).or_default() += 1;

@@ -75,7 +75,12 @@ impl SlotOwners for PackRegion {
 }
 
 /// Sends each remaining query to one reachable owner after another, until it has a result.
-async fn query_owners(region: &PackRegion, version: u64, fetch: &mut Fetch, limit: Duration) -> Result<(), RequestError> {
+async fn query_owners(
+    region: &PackRegion,
+    version: u64,
+    fetch: &mut Fetch,
+    limit: Duration,
+) -> Result<(), RequestError> {
     let reachable = region.reachable();
     let mut owners = BTreeMap::<u8, Vec<NodeId>>::new();
     for query in &fetch.remaining {
@@ -107,7 +112,13 @@ async fn query_owners(region: &PackRegion, version: u64, fetch: &mut Fetch, limi
     Ok(())
 }
 
-async fn query_node(region: &PackRegion, node: NodeId, version: u64, mut queries: Vec<SlotQuery>, limit: Duration) -> Fetch {
+async fn query_node(
+    region: &PackRegion,
+    node: NodeId,
+    version: u64,
+    mut queries: Vec<SlotQuery>,
+    limit: Duration,
+) -> Fetch {
     let mut fetch = Fetch::default();
     while !queries.is_empty() {
         let count = queries.len().min(limits::CHUNK_PAGE_MAX);
@@ -147,7 +158,11 @@ async fn write<T: Send + 'static>(
 
 /// Stores the sealed batch, and returns this node's slots that are up to date at `revision`.
 pub(super) async fn sync(region: &PackRegion, revision: u64) -> Result<SlotSet, RequestError> {
-    if region.slots().state()?.is_none_or(|state| state.revision < revision) {
+    if region
+        .slots()
+        .state()?
+        .is_none_or(|state| state.revision < revision)
+    {
         region.catch_up().await?;
     }
     region.share.changed.notify_one();
@@ -241,7 +256,7 @@ impl ShareKeeper {
                 Ok(Some(()))
             });
             dropped.await?;
-self.pruned = Some(state.revision);
+            self.pruned = Some(state.revision);
         }
         let mut copies = Vec::new();
         for slot in owned.slots() {

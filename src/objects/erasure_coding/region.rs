@@ -57,8 +57,13 @@ fn catalog_error(error: ReadError) -> RequestError {
 /// Commits a change through the system partition, which this node must lead.
 pub(super) async fn propose_to(system: &PartitionHandle, change: PackChange) -> Result<(), RequestError> {
     let (done, result) = oneshot::channel();
-    system.send(PartitionMessage::Maintain(Maintenance::ChangePack(Box::new(change)), Some(done)));
-    let result = result.await.unwrap_or_else(|_| Err("the partition has stopped".to_owned()));
+    system.send(PartitionMessage::Maintain(
+        Maintenance::ChangePack(Box::new(change)),
+        Some(done),
+    ));
+    let result = result
+        .await
+        .unwrap_or_else(|_| Err("the partition has stopped".to_owned()));
     result.map_err(|reason| RequestError::unavailable(format!("cannot change the pack catalog: {reason}")))
 }
 
@@ -125,8 +130,8 @@ pub struct PackRegion {
 
 impl PackRegion {
     pub(crate) fn slots(&self) -> CatalogSlots<'_> {
-CatalogSlots(self.database.store.as_ref())
-}
+        CatalogSlots(self.database.store.as_ref())
+    }
 
     /// Reads the catalog, which may be outdated. `read` is repeated if it needs rows of other nodes.
     pub(crate) async fn catalog<T: Send + 'static>(
@@ -145,10 +150,15 @@ CatalogSlots(self.database.store.as_ref())
     }
 
     /// Like [`Self::next_page`], but skips the slots that this node does not own.
-    pub(crate) async fn next_owned_page(&self, after: &mut Option<PackId>) -> Result<Option<Vec<Pack>>, RequestError> {
+    pub(crate) async fn next_owned_page(
+        &self,
+        after: &mut Option<PackId>,
+    ) -> Result<Option<Vec<Pack>>, RequestError> {
         let cursor = *after;
         let node = self.identity.node;
-        let page = self.catalog(move |catalog| catalog.page_in(catalog.slots().owned_by(node)?, cursor)).await?;
+        let page = self
+            .catalog(move |catalog| catalog.page_in(catalog.slots().owned_by(node)?, cursor))
+            .await?;
         *after = page.last().map(|pack| pack.id);
         Ok(after.map(|_| page))
     }
@@ -251,7 +261,9 @@ CatalogSlots(self.database.store.as_ref())
                 let read = self.catalog(move |catalog| catalog.slots().respond(version, &queries));
                 calls::ReadSlots::respond(&read.await)
             }
-            PackRequest::SyncSlots(revision) => calls::SyncSlots::respond(&catalog_share::sync(self, revision).await),
+            PackRequest::SyncSlots(revision) => {
+                calls::SyncSlots::respond(&catalog_share::sync(self, revision).await)
+            }
             PackRequest::ListShards(bucket) => {
                 calls::ListShards::respond(&self.shards.list(bucket).await.map_err(unavailable))
             }
@@ -319,7 +331,9 @@ CatalogSlots(self.database.store.as_ref())
         let (id, expected) = match &change {
             PackChange::Put(pack, _) => (pack.id, Some(pack.clone())),
             PackChange::Delete { id, .. } | PackChange::Destroy { id, .. } => (*id, None),
-            PackChange::Discard { .. } | PackChange::Resolved { .. } | PackChange::Shard { .. } => return self.submit(change).await.map(|()| true),
+            PackChange::Discard { .. } | PackChange::Resolved { .. } | PackChange::Shard { .. } => {
+                return self.submit(change).await.map(|()| true);
+            }
         };
         self.submit(change).await?;
         let stored = self

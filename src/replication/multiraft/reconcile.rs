@@ -115,7 +115,7 @@ impl MembershipReconciler {
     /// Returns whether a reachable node in `members` still has shards or catalog slots to hand over.
     fn any_member_has_shards(&self, members: &BTreeSet<MemberId>) -> bool {
         let catalog = PackCatalog::local(self.database.store.as_ref());
-let totals = catalog.totals();
+        let totals = catalog.totals();
         let has_shards = |node| {
             totals.as_ref().map_or(true, |totals| {
                 totals.iter().any(|totals| totals.shards.contains_key(node))
@@ -125,7 +125,7 @@ let totals = catalog.totals();
         members
             .iter()
             .filter(|member| reachable.contains(&member.node))
-.any(|member| has_shards(&member.node) || catalog.slots().depends_on(member.node).unwrap_or(true))
+            .any(|member| has_shards(&member.node) || catalog.slots().depends_on(member.node).unwrap_or(true))
     }
 
     /// Executes a membership step. Not cancel safe.

@@ -126,7 +126,9 @@ impl NodeChunks {
         let store = Arc::clone(&self.database.store);
         let now = self.clock.now();
         let wanted = ids.to_vec();
-        let fetching = self.catalog.prefetch(move |catalog| wanted.iter().try_for_each(|id| catalog.locate(id).map(drop)));
+        let fetching = self
+            .catalog
+            .prefetch(move |catalog| wanted.iter().try_for_each(|id| catalog.locate(id).map(drop)));
         // If these rows become outdated before the removal, the replicas are kept.
         let lookups = fetching.await.map_err(store_error)?;
         let is_used = move |chunk: &ChunkId| {
@@ -199,7 +201,7 @@ impl NodeChunks {
         }
         let infos = self.chunks.describe(&chunks).await?;
         let read = move |catalog: PackCatalog<'_>| {
-let store = catalog.store;
+            let store = catalog.store;
             let mut changes = Vec::new();
             for (chunk, info) in chunks.into_iter().zip(infos) {
                 let is_gone = info.is_none() && catalog.locate(&chunk)?.is_none();

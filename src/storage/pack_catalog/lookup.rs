@@ -76,7 +76,11 @@ impl PackCatalog<'_> {
     }
 
     /// Returns the value of a key, given its entry in the buffer.
-    pub(super) fn or_from_slot(self, key: &[u8], buffered: Option<&[u8]>) -> Result<Option<Vec<u8>>, ReadError> {
+    pub(super) fn or_from_slot(
+        self,
+        key: &[u8],
+        buffered: Option<&[u8]>,
+    ) -> Result<Option<Vec<u8>>, ReadError> {
         if let Some(value) = buffered {
             return Ok((value != keys::TOMBSTONE).then(|| value.to_vec()));
         }
@@ -121,7 +125,11 @@ impl PackCatalog<'_> {
     }
 
     /// Returns the first rows of a range. The result is empty only if the range is.
-    pub(super) fn first_rows(self, mut range: KeyRange, spread: Spread) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, ReadError> {
+    pub(super) fn first_rows(
+        self,
+        mut range: KeyRange,
+        spread: Spread,
+    ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, ReadError> {
         let (wanted, limit, slot_limit) = match spread {
             Spread::Consecutive(slots) => (slots, limits::PACK_PAGE_MAX, limits::PACK_PAGE_MAX as u32),
             Spread::Interleaved => (SlotSet::ALL, limits::CHUNK_PAGE_MAX, INTERLEAVED_ROWS),
@@ -239,7 +247,7 @@ impl CatalogReader {
             }
         }
         Ok(PackChange::Resolved {
-pack,
+            pack,
             version,
             rows,
             change: encode(&change),

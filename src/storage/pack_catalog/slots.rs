@@ -49,7 +49,9 @@ impl CatalogSlots<'_> {
             return Ok(None);
         }
         let state = read_value(self.0, Family::Packs, &keys::SHARDING, decode::<ShardingState>)?;
-        state.map(Some).ok_or_else(|| unavailable("it is being installed"))
+        state
+            .map(Some)
+            .ok_or_else(|| unavailable("it is being installed"))
     }
 
     /// Returns the nodes that store a slot or are copying it. Empty unless the catalog is sharded.
@@ -105,7 +107,12 @@ impl CatalogSlots<'_> {
     }
 
     /// Returns `None` unless this node has an intact copy that includes the batch `version`.
-    pub(super) fn read(self, state: &ShardingState, version: u64, query: &SlotQuery) -> Result<Option<SlotPage>, ReadError> {
+    pub(super) fn read(
+        self,
+        state: &ShardingState,
+        version: u64,
+        query: &SlotQuery,
+    ) -> Result<Option<SlotPage>, ReadError> {
         let copy = self.copy(state, query.slot)?;
         if copy.is_none_or(|copy| copy.version.number < version) {
             return Ok(None);
@@ -128,7 +135,9 @@ impl CatalogSlots<'_> {
 
     /// Executes as many of the first queries as fit into one response.
     pub fn respond(self, version: u64, queries: &[SlotQuery]) -> Result<Vec<Option<SlotPage>>, ReadError> {
-        let state = self.state()?.ok_or_else(|| unavailable("this node has no slots"))?;
+        let state = self
+            .state()?
+            .ok_or_else(|| unavailable("this node has no slots"))?;
         let mut pages = Vec::new();
         let mut bytes = 0;
         for query in queries {
@@ -161,7 +170,12 @@ impl CatalogSlots<'_> {
 
     /// Adds the writes that store the sealed batch, if any, in the slots of `node`. Returns the
     /// slots that are up to date after these writes, or `None` unless the state has `revision`.
-    pub fn store_batch(self, node: NodeId, revision: u64, set: &mut WriteSet) -> Result<Option<SlotSet>, ReadError> {
+    pub fn store_batch(
+        self,
+        node: NodeId,
+        revision: u64,
+        set: &mut WriteSet,
+    ) -> Result<Option<SlotSet>, ReadError> {
         let Some(state) = self.state()?.filter(|state| state.revision == revision) else {
             return Ok(None);
         };
@@ -238,7 +252,12 @@ impl CatalogSlots<'_> {
     }
 
     /// Adds the writes of a step to `set` if the state has `revision`.
-    pub(super) fn apply(self, revision: u64, step: &ShardingStep, set: &mut WriteSet) -> Result<(), ReadError> {
+    pub(super) fn apply(
+        self,
+        revision: u64,
+        step: &ShardingStep,
+        set: &mut WriteSet,
+    ) -> Result<(), ReadError> {
         let mut state = self.state()?.unwrap_or_default();
         if state.revision != revision {
             return Ok(());
@@ -313,17 +332,32 @@ mod tests {
         };
         let slots = CatalogSlots(&owner);
         let revision = || slots.state().unwrap().unwrap_or_default().revision;
-        let step = |step| apply(PackChange::Shard { revision: revision(), step });
+        let step = |step| {
+            apply(PackChange::Shard {
+                revision: revision(),
+                step,
+            })
+        };
         let seal = || {
             let rows = slots.next_batch(None).unwrap().rows;
             step(ShardingStep::Seal { nonce: 7, rows });
             let mut set = WriteSet::new();
-            assert_eq!(slots.store_batch(node, revision(), &mut set).unwrap(), Some(SlotSet::ALL));
+            assert_eq!(
+                slots.store_batch(node, revision(), &mut set).unwrap(),
+                Some(SlotSet::ALL)
+            );
             owner.write(&[set], Durability::Synced).unwrap();
         };
         let listed = || PackCatalog::local(&owner).page(None).unwrap().pop();
         let id = PackId(u64::MAX);
-        let intent = Pack { id, revision: 1, tier: Tier::Cold, state: PackState::Writing(node), is_moving: false, stripe: None };
+        let intent = Pack {
+            id,
+            revision: 1,
+            tier: Tier::Cold,
+            state: PackState::Writing(node),
+            is_moving: false,
+            stripe: None,
+        };
         let active = intent.with_state(PackState::Active);
         apply(PackChange::Put(intent, Vec::new()));
         step(ShardingStep::Assign {
@@ -337,13 +371,23 @@ mod tests {
         seal();
         step(ShardingStep::Evict);
         assert_eq!(CatalogSlots(&other).stored_rows().unwrap(), 0);
-        assert!(PackCatalog::local(&other).pack(id).is_err(), "the record is not absent");
+        assert!(
+            PackCatalog::local(&other).pack(id).is_err(),
+            "the record is not absent"
+        );
 
-        let delete = PackChange::Delete { id, revision: active.revision, released: Vec::new() };
+        let delete = PackChange::Delete {
+            id,
+            revision: active.revision,
+            released: Vec::new(),
+        };
         let resolved = |version| PackChange::Resolved {
             pack: id,
             version,
-            rows: vec![(keys::pack(id), Some(encode(&active))), (keys::contents(id), None)],
+            rows: vec![
+                (keys::pack(id), Some(encode(&active))),
+                (keys::contents(id), None),
+            ],
             change: encode(&delete),
         };
         apply(delete.clone());

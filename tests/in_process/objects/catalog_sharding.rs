@@ -15,7 +15,11 @@ const OWNERS: u64 = 4;
 fn region(nodes: usize) -> ClusterBuilder {
     let storage = "[storage]\npack_after_ms = 200\npack_interval_ms = 200\nrepair_after_ms = 500\n\
                    unsharded_catalog_rows = 10";
-    TestCluster::builder().region("us", nodes).erasure_coding("2+1").partitions(1).tables(storage)
+    TestCluster::builder()
+        .region("us", nodes)
+        .erasure_coding("2+1")
+        .partitions(1)
+        .tables(storage)
 }
 
 fn slots(node: &ClusterNode) -> CatalogSlots<'_> {
@@ -25,19 +29,27 @@ fn slots(node: &ClusterNode) -> CatalogSlots<'_> {
 /// Counts the index entries on a node's disk.
 fn index_rows(node: &ClusterNode) -> u64 {
     let rows = node.disk.store.all(Family::Packs).into_iter();
-    rows.filter(|(key, _)| keys::decode_chunk(keys::without_slot(key)).is_ok()).count() as u64
+    rows.filter(|(key, _)| keys::decode_chunk(keys::without_slot(key)).is_ok())
+        .count() as u64
 }
 
 async fn upload(cluster: &TestCluster) {
     for key in (0..OBJECTS).map(|number| number.to_string()) {
         put(&cluster[0], &key, "STANDARD", &content(&key, OBJECT_BYTES)).await;
     }
-    until(async || cluster.nodes().iter().all(|node| node.disk.chunks.ids().is_empty())).await;
+    until(async || {
+        cluster
+            .nodes()
+            .iter()
+            .all(|node| node.disk.chunks.ids().is_empty())
+    })
+    .await;
 }
 
 /// Waits until the running nodes have exactly the intended number of copies of the index.
 async fn settle(cluster: &TestCluster) {
-    let has_only_slots = |node: &ClusterNode| slots(node).buffered_rows(1).unwrap() == 0 && index_rows(node) > 0;
+    let has_only_slots =
+        |node: &ClusterNode| slots(node).buffered_rows(1).unwrap() == 0 && index_rows(node) > 0;
     until(async || {
         let nodes = cluster.nodes();
         nodes.iter().all(has_only_slots) && nodes.iter().map(index_rows).sum::<u64>() == OWNERS * OBJECTS
@@ -55,7 +67,11 @@ async fn assert_readable(node: &ClusterNode) {
 
 fn wipe_slots(node: &ClusterNode) {
     let mut set = WriteSet::new();
-    set.delete_range(Family::Packs, &keys::slot_range(0).from, &keys::slot_range(u8::MAX).to);
+    set.delete_range(
+        Family::Packs,
+        &keys::slot_range(0).from,
+        &keys::slot_range(u8::MAX).to,
+    );
     node.disk.store.write(&[set], Durability::Synced).unwrap();
 }
 
@@ -106,7 +122,11 @@ async fn lost_slots_are_copied_or_rebuilt_and_a_leaving_node_hands_over_its_slot
     let leaving = cluster.node("us-5").id;
     cluster[0].write("POST /v1/cluster/nodes/us-5/remove", "").await;
     until(async || !slots(&cluster[0]).depends_on(leaving).unwrap()).await;
-    assert!(cluster.nodes()[..4].iter().all(|node| index_rows(node) >= OBJECTS));
+    assert!(
+        cluster.nodes()[..4]
+            .iter()
+            .all(|node| index_rows(node) >= OBJECTS)
+    );
     cluster.stop_node("us-4").await;
     assert_readable(&cluster[0]).await;
     cluster.stop().await;

@@ -4,7 +4,7 @@ use crate::format::keys::chunks::CHUNK_TAG;
 use crate::format::keys::row::KeyRange;
 use crate::format::packs::decode;
 use crate::model::ids::NodeId;
-use crate::model::objects::{CatalogRows, ShardingState, CatalogTotals, Extent, Pack, PackContents, PackId};
+use crate::model::objects::{CatalogRows, CatalogTotals, Extent, Pack, PackContents, PackId, ShardingState};
 
 /// The chunk index has the same key layout as the index of replicas.
 pub use super::chunks::{chunk, chunks_after, decode_chunk};
@@ -91,7 +91,10 @@ pub fn is_corrupt(key: &[u8], value: &[u8]) -> bool {
 /// Returns the range of the rows that move to slots: index entries, contents and pack records.
 #[must_use]
 pub fn sharded_range() -> KeyRange {
-    KeyRange { from: vec![CHUNK_TAG], to: TOTALS.to_vec() }
+    KeyRange {
+        from: vec![CHUNK_TAG],
+        to: TOTALS.to_vec(),
+    }
 }
 
 /// Returns the slot of a row, or `None` if every node stores the row.
@@ -140,5 +143,8 @@ pub fn without_slot(key: &[u8]) -> &[u8] {
 /// Returns the range of this node's copy of a slot.
 #[must_use]
 pub fn slot_range(slot: u8) -> KeyRange {
-    KeyRange { from: in_slot(slot, &[]), to: in_slot(slot, &[u8::MAX]) }
+    KeyRange {
+        from: in_slot(slot, &[]),
+        to: in_slot(slot, &[u8::MAX]),
+    }
 }

@@ -31,7 +31,9 @@ mod storage_report;
 pub(crate) mod striping;
 pub mod transfer_window;
 
-pub use catalog_slots::{CatalogRows, ShardingState, ShardingStep, SlotCopy, SlotPage, SlotQuery, SlotSet, SlotVersion};
+pub use catalog_slots::{
+    CatalogRows, ShardingState, ShardingStep, SlotCopy, SlotPage, SlotQuery, SlotSet, SlotVersion,
+};
 pub use chunk::{Chunk, ChunkId, ChunkOwner, ChunkScope};
 pub use lifecycle::{
     Day, Expiration, ExpirationCandidate, ExpirationRule, ExpiredKind, NoncurrentExpiration,

@@ -1,7 +1,7 @@
 //! Tests that the pack catalog is divided among the nodes of a growing region.
 
 use atoll_core::format::keys::packs as keys;
-use atoll_runtime::env::store::{Durability, Family, WriteSet};
+use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use atoll_storage::CatalogSlots;
 
 use crate::harness::objects::content;
@@ -28,8 +28,11 @@ fn slots(node: &ClusterNode) -> CatalogSlots<'_> {
 
 /// Counts the index entries on a node's disk.
 fn index_rows(node: &ClusterNode) -> u64 {
-    let rows = node.disk.store.all(Family::Packs).into_iter();
-    rows.filter(|(key, _)| keys::decode_chunk(keys::without_slot(key)).is_ok())
+    let view = node.disk.store.view().unwrap();
+    let end = keys::slot_range(u8::MAX).to;
+    let rows = view.page(Family::Packs, &[], &end, usize::MAX).unwrap().entries;
+    rows.iter()
+        .filter(|(key, _)| keys::decode_chunk(keys::without_slot(key)).is_ok())
         .count() as u64
 }
 

@@ -31,6 +31,7 @@ jobs:
           - { part: jepsen, cache: test }
           - { part: instructions, cache: test }
           - { part: links, cache: test }
+          - { part: capacity, cache: test }
           - { part: compose, cache: test }
           - { part: package, cache: test }
           - { part: chart, cache: check }
@@ -63,6 +64,12 @@ jobs:
           path: |
             /tmp/atoll-soak.csv
             /tmp/atoll-integration-*/soak/*.log
+      - name: Upload the capacity results and logs
+        if: always() && matrix.part == 'capacity'
+        uses: actions/upload-artifact@v4
+        with:
+          name: capacity
+          path: target/bench-capacity
       - name: Upload the histories and logs
         if: failure() && matrix.part == 'jepsen'
         uses: actions/upload-artifact@v4

@@ -3,6 +3,7 @@
 import argparse
 import collections
 import contextlib
+import fnmatch
 import itertools
 import json
 import os
@@ -16,18 +17,23 @@ import time
 from pathlib import Path
 
 import links
+import load
 import report
 import wan
-from load import UNLIMITED, WORKLOADS, Failed, generate
+from load import RECORD_BYTES, UNLIMITED, WORKLOADS, Failed, generate
+from report import describe_machine, progress
 from systems import SYSTEMS, Atoll
 
-# Duration of the unmeasured run before each measurement, as a share of the measurement.
-WARM_UP_SHARE = 0.1
+# Data that every store receives before its first measurement.
+LOADED_OBJECTS, LOADED_RECORDS = 768, 1_000_000
+LOAD_SECONDS_MAX = 300
+# Number of 4 KiB objects that are loaded for reads, unless `put-4k` has written more.
+SMALL_OBJECTS_MIN = 10_000
+LISTED_KEYS = 1000
 # Lower bound for the XML of one listed object. Shorter listings count as errors.
 LISTED_BYTES_MIN = 150
-# Deleting files can occupy the disk for seconds, so data is kept while this much space is free.
-FREE_BYTES_MIN = 20 << 30
-STARTED = time.monotonic()
+# Deleting small files can take minutes, so they are kept until the end while this much space is free.
+FREE_BYTES_MIN = 30 << 30
 
 
 def parse_options():
@@ -36,26 +42,21 @@ def parse_options():
     parser.add_argument("--build", default="release build")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     parser.add_argument("--workloads", nargs="+", choices=[*WORKLOADS, "links"], default=[*WORKLOADS, "links"])
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.5)
+    parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--seconds", type=float, default=30)
+    parser.add_argument("--scale", type=float, default=1)
+    parser.add_argument("--cache-mib", type=int, default=128)
+    parser.add_argument("--skip", nargs="+", default=[])
+    parser.add_argument("--resume", action="store_true")
+    parser.add_argument("--repeat", nargs="+", choices=SYSTEMS, default=[])
     parser.add_argument("--data", type=os.path.abspath, default=tempfile.gettempdir())
+    parser.add_argument("--keep", action="store_true")
     parser.add_argument("--output", type=Path, default="target/bench-peers")
     parser.add_argument("--results", type=Path)
     exclusive = parser.add_mutually_exclusive_group()
     exclusive.add_argument("--profile", action="store_true")
     exclusive.add_argument("--publish", action="store_true")
     return parser.parse_args()
-
-
-def progress(text):
-    print(f"{time.monotonic() - STARTED:5.0f} s  {text}", file=sys.stderr, flush=True)
-
-
-def describe_machine(data):
-    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
-    file_system = subprocess.check_output(["df", "--output=fstype", data], text=True).split()[-1]
-    return f"{len(os.sched_getaffinity(0))} CPUs ({model[1] if model else os.uname().machine}), {memory:.0f} GiB of memory and {file_system}"
 
 
 @contextlib.contextmanager
@@ -75,66 +76,137 @@ def profile(system, name):
             file.write(re.sub(r" [ -]*\n", "\n", text))
 
 
-def preload(system, workload, first_key, count):
-    result = generate(system.request("put", workload.size), system.ports, workload.connections, requests=count, first_key=first_key)
-    if result["succeeded"] < count:
-        raise Failed(f"preloading failed: {result}")
+class DataSet:
+    """The keys that one kind of write has stored in a system."""
+
+    def __init__(self, system, operation, size, first_key):
+        self.system, self.operation, self.size, self.first_key, self.keys = system, operation, size, first_key, 0
+
+    def write(self, connections, seconds, keys=UNLIMITED):
+        request = self.system.request(self.operation, self.size)
+        step = load.keys_per_request(request)
+        result = generate(request, self.system.ports, connections, seconds, -(-keys // step), self.first_key + self.keys, should_retry=True)
+        self.keys += result["succeeded"] * step
+        return [result]
+
+    def fill(self, keys):
+        keys = int(keys * self.system.options.scale)
+        if self.keys < keys:
+            self.write(16, LOAD_SECONDS_MAX, keys - self.keys)
+        if self.keys < keys:
+            raise Failed(f"loaded only {self.keys} of {keys} keys in {LOAD_SECONDS_MAX} s")
+
+    def read(self, connections, seconds):
+        """Reads each key once per pass. Every pass starts with an empty page cache."""
+        request, results = self.system.request("get", self.size), []
+        while seconds > 0:
+            for cache in self.system.caches:
+                cache.evict()
+            results.append(generate(request, self.system.ports, connections, seconds, self.keys, self.first_key, self.keys, self.size))
+            seconds -= results[-1]["seconds"]
+        return results
+
+    def list(self, connections, seconds):
+        request = self.system.request("list", self.size)
+        return [generate(request, self.system.ports, connections, seconds, body_bytes_min=LISTED_KEYS * LISTED_BYTES_MIN)]
 
 
-def measure(system, name, key_ranges):
-    workload, options, first_key = WORKLOADS[name], system.options, next(key_ranges)
-    request = system.request(workload.operation, workload.size)
-    body_bytes_min = {"get": workload.size, "list": workload.keys * LISTED_BYTES_MIN}.get(workload.operation, 0)
+def probe(system):
+    """Checks that every node accepts writes."""
+    result = generate(system.request("put", 4096), system.ports, 16, requests=16)
+    if result["errors"]:
+        raise Failed(result["first_error"])
 
-    def run(seconds):
-        keys = {"first_key": first_key, "keys": workload.keys} if workload.keys else {"first_key": next(key_ranges)}
-        return generate(request, system.ports, workload.connections, seconds, body_bytes_min=body_bytes_min, **keys)
 
-    if workload.keys:
-        system.retry(preload, system, workload, first_key, workload.keys)
-    run(options.seconds * WARM_UP_SHARE)
+def load_store(system):
+    """Loads more data than the caches hold. Returns the data sets by write operation and size."""
+    writes = sorted({(workload.operation, workload.size) for workload in WORKLOADS.values() if workload.operation in ("put", "batch")})
+    data_sets = {write: DataSet(system, *write, number * UNLIMITED) for number, write in enumerate(writes, 1)}
+    if system.api == "s3":
+        data_sets["put", 1 << 20].fill(LOADED_OBJECTS)
+    else:
+        data_sets["batch", RECORD_BYTES].fill(LOADED_RECORDS)
+    return data_sets
+
+
+def measure(system, name, data_sets):
+    workload, options = WORKLOADS[name], system.options
+    is_batched = workload.api == "records" and workload.operation != "put"
+    data = data_sets["batch" if is_batched else "put", workload.size]
+    if workload.size == 4096 and workload.operation != "put":
+        data.fill(SMALL_OBJECTS_MIN)
+    if workload.operation == "list":
+        # These keys sort last, so that every listing returns a full page.
+        request = load.signed(system.credentials, "PUT", f"/bench/z{load.KEY}", load.RANDOM * workload.size)
+        generate(request, system.ports, 16, requests=LISTED_KEYS, should_retry=True)
+    run = {"get": data.read, "list": data.list}.get(workload.operation, data.write)
     system.settle()
     with profile(system, name) if options.profile and isinstance(system, Atoll) else contextlib.nullcontext():
-        before = system.cpu_seconds()
-        return run(options.seconds) | {"server_cpu_seconds": round(system.cpu_seconds() - before, 2)}
+        keys, cpu_seconds, read_bytes = data.keys, system.cpu_seconds(), sum(system.process_values("io", "read_bytes"))
+        return load.summarize(run(workload.connections, options.seconds)) | {
+            "keys_before": keys,
+            "server_cpu_seconds": round(system.cpu_seconds() - cpu_seconds, 2),
+            "disk_read_bytes": sum(system.process_values("io", "read_bytes")) - read_bytes,
+            "heap_bytes": max(system.process_values("status", "RssAnon")) << 10,
+        }
 
 
 def run_deployment(system, names, versions):
-    """Starts a system, and yields a result or a failure for each workload."""
-    key_ranges, first = itertools.count(0, UNLIMITED // 10), WORKLOADS[names[0]]
+    """Starts and loads a system, and yields a result or a failure for each workload."""
     try:
         versions[system.name.split("-")[0]] = system.version()
         system.start()
-        system.retry(preload, system, first, 0, first.connections)
+        system.retry(probe, system)
+        progress(f"started {system.name}")
+        data_sets = load_store(system)
     except Exception as error:
-        yield from ((name, {"failure": f"startup failed: {error}"}) for name in names)
+        yield from ((name, {"failure": f"startup or loading failed: {error}"}) for name in names)
         return
-    progress(f"started {system.name}")
+    progress(f"loaded {system.name}")
     for name in names:
         try:
-            yield name, measure(system, name, key_ranges)
+            yield name, measure(system, name, data_sets)
         except Exception as error:
             yield name, {"failure": str(error)}
 
 
-def schedule(options):
+def identity(run):
+    return run["round"], run["system"], run["workload"]
+
+
+def schedule(options, completed):
     """Yields the round, system and workloads of each deployment. The order rotates every round."""
     for number, nodes, api in itertools.product(range(options.rounds), (1, 3), ("s3", "records")):
         group = [name for name, workload in WORKLOADS.items() if name in options.workloads and (workload.api, workload.nodes) == (api, nodes)]
         deployments = collections.deque()
         for kind in map(SYSTEMS.get, options.systems):
-            if names := [name for name in group if kind.supports(WORKLOADS[name])]:
+            names = [name for name in group if kind.supports(WORKLOADS[name]) and (number + 1, kind.name, name) not in completed]
+            names = [name for name in names if not any(fnmatch.fnmatch(f"{kind.name.lower()}:{name}", pattern) for pattern in options.skip)]
+            if names:
                 deployments.append((number + 1, kind(options, api, nodes), names))
         deployments.rotate(-number)
         yield from deployments
 
 
+def initial_results(options):
+    conditions = {"machine": describe_machine(options.data), "build": options.build, "seconds": options.seconds, "cache_mib": options.cache_mib}
+    conditions |= {"loaded_mib": int(LOADED_OBJECTS * options.scale), "loaded_records": int(LOADED_RECORDS * options.scale)}
+    path = options.output / "results.json"
+    if not (options.resume and path.exists()):
+        return {"date": time.strftime("%F"), **conditions, "versions": {}, "runs": []}
+    results = json.loads(path.read_text())
+    if changed := [name for name, value in conditions.items() if results.get(name) != value]:
+        sys.exit(f"scripts/bench/peers: cannot resume {path}, which differs in {', '.join(changed)}")
+    return results
+
+
 def run_rounds(options):
     options.output.mkdir(parents=True, exist_ok=True)
-    results = {"date": time.strftime("%F"), "machine": describe_machine(options.data), "build": options.build, "seconds": options.seconds}
-    results |= {"versions": {}, "runs": []}
+    results = initial_results(options)
+    completed = {identity(run) for run in results["runs"] if "failure" not in run and run["system"].lower() not in options.repeat}
     with contextlib.ExitStack() as cleanup:
-        deployments = list(schedule(options))
+        deployments = list(schedule(options, completed))
+        progress(f"{sum(len(names) for _, _, names in deployments)} measurements on {len(deployments)} deployments")
         for _, system, _ in deployments:
             try:
                 cleanup.enter_context(system).prepare()
@@ -144,13 +216,14 @@ def run_rounds(options):
         for number, system, names in deployments:
             for name, run in run_deployment(system, names, results["versions"]):
                 run = {"round": number, "workload": name, "system": system.name, **run}
-                results["runs"].append(run)
+                results["runs"] = [other for other in results["runs"] if identity(other) != identity(run)] + [run]
                 report.save(results, options.output / "results.json")
                 progress(f"round {number} {name:9} {system.name:12} {report.describe(run)}")
             system.close()
+            subprocess.run(["find", system.directory, "-type", "f", "-size", "+2M", "-delete"], check=False)
             if shutil.disk_usage(options.data).free < FREE_BYTES_MIN:
                 shutil.rmtree(system.directory)
-    if "links" in options.workloads:
+    if "links" in options.workloads and "links" not in options.skip:
         if wan.is_supported():
             results["links"] = links.compare(options)
             report.save(results, options.output / "results.json")
@@ -162,7 +235,10 @@ def run_rounds(options):
 def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     options = parse_options()
-    with tempfile.TemporaryDirectory(prefix="atoll-peers-", dir=options.data) as options.data:
+    options.data = tempfile.mkdtemp(prefix="atoll-peers-", dir=options.data)
+    with contextlib.ExitStack() as cleanup:
+        if not options.keep:
+            cleanup.callback(shutil.rmtree, options.data)
         results = json.loads(options.results.read_text()) if options.results else run_rounds(options)
         rates = results.get("links", {})
         if not results["runs"] and not rates:
@@ -175,7 +251,7 @@ def main():
             print(f"\n{report.link_table(rates)}", flush=True)
             if options.publish:
                 report.publish_links(results)
-        progress("finished; removing temporary data")
+        progress(f"finished; {'keeping' if options.keep else 'removing'} {options.data}")
     return any(None in row.values() for row in rates.values()) or any("failure" in run or run["errors"] for run in results["runs"])
 
 

@@ -3,6 +3,7 @@
 //
 // Reads a job from stdin (see `generate` in load.py), repeats its request template with a new key
 // and payload, and prints the result as JSON. A lost connection or a timeout fails the run.
+// Keys and payloads are functions of the key number, which load.py repeats to verify stored data.
 
 #define _GNU_SOURCE
 #define OPENSSL_SUPPRESS_DEPRECATED // The one-shot functions cost more than the hashing itself.
@@ -17,10 +18,11 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/epoll.h>
-#include <sys/random.h>
 #include <time.h>
+#include <unistd.h>
 
-enum { CONNECTIONS_MAX = 256, FIELDS_MAX = 256, RESPONSE_BYTES_MAX = 4 << 20, TIMEOUT_MS = 15000 };
+enum { CONNECTIONS_MAX = 256, FIELDS_MAX = 512, RESPONSE_BYTES_MAX = 4 << 20, TIMEOUT_MS = 60000 };
+enum { BATCH_RECORDS = 100, RETRY_PAUSE_US = 1000 };
 enum outcome { INCOMPLETE, SUCCEEDED, FAILED };
 
 struct blob { char *bytes; long length; };
@@ -28,7 +30,7 @@ struct field { long kind, offset, length; };
 struct connection {
     int socket;
     char *request, *response;
-    long sent, received, expected;
+    long key, sent, received, expected;
     uint32_t stream;
     double started;
 };
@@ -36,7 +38,7 @@ struct connection {
 static struct blob template, canonical_request, string_to_sign, signing_key;
 static struct field fields[FIELDS_MAX];
 static long field_count, canonical_key_offset, body_bytes_min;
-static uint64_t random_state;
+static long first_key, keys, keys_per_request, issued;
 
 static double seconds(clockid_t clock) {
     struct timespec time;
@@ -57,21 +59,29 @@ static struct blob read_blob(void) {
     return (struct blob){bytes, length};
 }
 
+// Maps key numbers to distinct pseudorandom numbers of 40 bits.
+static uint64_t scramble(uint64_t key) {
+    for (int round = 0; round < 3; round++) {
+        key = (key + 1) * 0x9e3779b97f & 0xffffffffff;
+        key ^= key >> 20;
+    }
+    return key;
+}
+
 // Generates `length` bytes, a multiple of eight, with the wyrand algorithm.
-static void write_random(char *to, long length) {
-    uint64_t state = random_state;
+static void write_random(char *to, long length, long key) {
+    uint64_t state = scramble(key);
     for (long at = 0; at < length; at += 8) {
         state += 0xa0761d6478bd642f;
         __uint128_t product = (__uint128_t)state * (state ^ 0xe7037ed1a0b428db);
         uint64_t word = product >> 64 ^ product;
         memcpy(to + at, &word, 8);
     }
-    random_state = state;
 }
 
-// Writes the least significant digit first, which scatters consecutive keys over the key space.
 static void write_key(char *to, long key) {
-    for (int digit = 0; digit < 10; digit++, key /= 10) to[digit] = '0' + key % 10;
+    uint64_t bits = scramble(key);
+    for (int digit = 9; digit >= 0; digit--, bits >>= 4) to[digit] = "0123456789abcdef"[bits & 15];
 }
 
 static void write_hex(char *to, const uint8_t digest[32]) {
@@ -99,25 +109,36 @@ static void write_signature(char *to, long key) {
     write_hex(to, digest);
 }
 
-static void prepare_request(struct connection *c, long key) {
+// A job with a number of `keys` visits each key once per cycle, in an order that is unrelated to the
+// order of the writes. The stride is a prime that exceeds any number of keys.
+static void assign_key(struct connection *c) {
+    c->key = first_key + (keys ? issued * 2654435761 % keys : issued * keys_per_request);
+    c->started = 0;
+    issued++;
+}
+
+// Each value in a request advances the key number.
+static void prepare_request(struct connection *c) {
+    long key = c->key;
     static const char base64[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     for (struct field *field = fields; field < fields + field_count; field++) {
         char *to = c->request + field->offset;
         long length = field->length;
         switch (field->kind) {
         case 'k': write_key(to, key); break;
-        case 'r': write_random(to, length); break;
+        case 't': write_key(to, key / BATCH_RECORDS); break;
+        case 'r': write_random(to, length, key++); break;
         case 's': write_signature(to, key); break;
         case 'i': memcpy(to, &(uint32_t){htonl(c->stream)}, 4); break;
         case 'b': // Base64 with one byte in the last group.
-            write_random(to, length);
+            write_random(to, length, key++);
             for (long at = 0; at < length; at++) to[at] = base64[to[at] & 63];
             memcpy(to + length - 3, "A==", 3);
         }
     }
     c->stream += 2;
     c->sent = c->received = c->expected = 0;
-    c->started = seconds(CLOCK_MONOTONIC);
+    if (!c->started) c->started = seconds(CLOCK_MONOTONIC);
 }
 
 static void send_request(struct connection *c, int epoll) {
@@ -187,10 +208,13 @@ static void open_connection(struct connection *c, int port, struct blob preface,
 // Latency histogram with buckets of 10 microseconds.
 static int latencies[TIMEOUT_MS * 100 + 1];
 
-static double latency_ms(long rank) {
-    int bucket = 0;
-    while ((rank -= latencies[bucket]) > 0) bucket++;
-    return bucket / 100.0;
+static void print_latencies(void) {
+    const char *separator = "";
+    for (int bucket = 0; bucket <= TIMEOUT_MS * 100; bucket++) {
+        if (!latencies[bucket]) continue;
+        printf("%s[%.2f, %d]", separator, bucket / 100.0, latencies[bucket]);
+        separator = ", ";
+    }
 }
 
 int main(void) {
@@ -202,17 +226,18 @@ int main(void) {
     template = read_blob(), canonical_request = read_blob(), string_to_sign = read_blob(), signing_key = read_blob();
     canonical_key_offset = read_number(), body_bytes_min = read_number(), field_count = read_number();
     long in_flight = read_number(), duration_ms = read_number(), requests_max = read_number();
-    long first_key = read_number(), keys = read_number(), issued = 0, succeeded = 0, errors = 0;
+    first_key = read_number(), keys = read_number(), keys_per_request = read_number();
+    long should_retry = read_number(), succeeded = 0, errors = 0;
     if (field_count > FIELDS_MAX || in_flight > CONNECTIONS_MAX) errx(1, "too many fields or connections");
     for (struct field *field = fields; field < fields + field_count; field++)
         field->kind = read_number(), field->offset = read_number(), field->length = read_number();
-    if (getrandom(&random_state, sizeof random_state, 0) < 0) err(1, "cannot seed the payloads");
     int epoll = epoll_create1(0);
     for (int at = 0; at < in_flight; at++) open_connection(&connections[at], read_number(), preface, epoll);
 
     double started = seconds(CLOCK_MONOTONIC), now = started, cpu = seconds(CLOCK_PROCESS_CPUTIME_ID);
     for (int at = 0; at < in_flight; at++) {
-        prepare_request(&connections[at], first_key + issued++ % keys);
+        assign_key(&connections[at]);
+        prepare_request(&connections[at]);
         send_request(&connections[at], epoll);
     }
     // Requests in flight at the deadline are awaited, so that slow responses are counted too.
@@ -236,8 +261,13 @@ int main(void) {
             if ((now - c->started) * 1000 > TIMEOUT_MS) errx(1, "request timed out");
             if (outcome == SUCCEEDED) succeeded++, latencies[(long)((now - c->started) * 1e5)]++;
             else if (!errors++) fwrite(c->response, 1, c->received < 800 ? c->received : 800, stderr);
-            if (issued < requests_max && (now - started) * 1000 < duration_ms) {
-                prepare_request(c, first_key + issued++ % keys);
+            if (outcome == FAILED && should_retry) {
+                usleep(RETRY_PAUSE_US);
+                prepare_request(c);
+                send_request(c, epoll);
+            } else if (issued < requests_max && (now - started) * 1000 < duration_ms) {
+                assign_key(c);
+                prepare_request(c);
                 send_request(c, epoll);
             } else {
                 epoll_ctl(epoll, EPOLL_CTL_DEL, c->socket, NULL);
@@ -247,6 +277,8 @@ int main(void) {
     }
     cpu = seconds(CLOCK_PROCESS_CPUTIME_ID) - cpu;
     printf("{\"succeeded\": %ld, \"errors\": %ld, \"seconds\": %.4f, \"client_cpu_seconds\": %.4f, "
-           "\"p50_ms\": %.2f, \"p99_ms\": %.2f}\n",
-           succeeded, errors, now - started, cpu, latency_ms((succeeded + 1) / 2), latency_ms(succeeded - succeeded / 100));
+           "\"latencies\": [",
+           succeeded, errors, now - started, cpu);
+    print_latencies();
+    puts("]}");
 }

@@ -1,15 +1,33 @@
 """Generates Markdown tables and SVG charts from benchmark results."""
 
 import json
+import os
 import re
+import subprocess
+import sys
 import textwrap
+import time
 from pathlib import Path
 from statistics import median
 
 from load import BATCH_RECORDS, WORKLOADS
+from systems import SYSTEMS
 
 # File name and description of the chart for each node count.
 CHARTS = {1: ("peers-one-node.svg", "Throughput on one node"), 3: ("peers-three-nodes.svg", "Throughput on three nodes")}
+PUBLISHED_SECONDS_MIN = 30
+STARTED = time.monotonic()
+
+
+def progress(text):
+    print(f"{time.monotonic() - STARTED:5.0f} s  {text}", file=sys.stderr, flush=True)
+
+
+def describe_machine(data):
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    file_system = subprocess.check_output(["df", "--output=fstype", data], text=True).split()[-1]
+    return f"{len(os.sched_getaffinity(0))} CPUs ({model[1] if model else os.uname().machine}), {memory:.0f} GiB of memory and {file_system}"
 
 
 def save(results, path):
@@ -23,6 +41,10 @@ def operations(run):
 
 def rate(run):
     return operations(run) / run["seconds"]
+
+
+def p99(runs):
+    return number(median(run["p99_ms"] for run in runs))
 
 
 def server_cpu_us(run):
@@ -42,14 +64,14 @@ def describe(run):
     if "failure" in run:
         return f"FAILED: {run['failure']}"
     errors = f", {run['errors']} errors: {run['first_error']}" if run["errors"] else ""
-    return f"{number(rate(run)):>8}/s, {number(server_cpu_us(run))} µs CPU, client {client_percent(run):.0f}%{errors}"
+    return f"{number(rate(run)):>8}/s, p99 {p99([run])} ms, {number(server_cpu_us(run))} µs CPU, client {client_percent(run):.0f}%{errors}"
 
 
 def grouped(results):
     """Yields each measured workload with the completed runs of each system."""
     for name, workload in WORKLOADS.items():
         runs = [run for run in results["runs"] if run["workload"] == name]
-        systems = {run["system"]: [] for run in runs}
+        systems = {run["system"]: [] for run in sorted(runs, key=lambda run: run["system"])}
         for run in runs:
             if "failure" not in run:
                 systems[run["system"]].append(run)
@@ -70,46 +92,57 @@ def summary(results):
         peers = [f"{number(rates[best])} ({best})"] if best else []
         peers += [f"{system} failed" for system, runs in systems.items() if not runs]
         ratio = ("**{:.2f}×**" if atoll < rates[best] else "{:.2f}×").format(atoll / rates[best]) if atoll and best else ""
-        rows.append([workload.title, number(atoll) if atoll else "", "; ".join(peers), ratio])
-    return table(["Workload", "Atoll, ops/s", "Fastest peer, ops/s", "Ratio"], "|---|--:|--:|--:|", rows)
+        cells = [number(atoll), p99(systems["Atoll"])] if atoll else ["", ""]
+        rows.append([workload.title, *cells, "; ".join(peers), p99(systems[best]) if best else "", ratio])
+    return table(["Workload", "Atoll, ops/s", "p99, ms", "Fastest peer, ops/s", "p99, ms", "Ratio"], "|---|" + "--:|" * 5, rows)
 
 
 def details(results):
     rows = []
     for workload, systems in grouped(results):
         for index, (system, runs) in enumerate(systems.items()):
-            cells, rates = ["failed", *[""] * 5], list(map(rate, runs))
+            cells, rates = ["failed", *[""] * 6], list(map(rate, runs))
             if runs:
                 cells = [
-                    number(median(rates)),
-                    f"{number(min(rates))}–{number(max(rates))}",
-                    number(median(run["p99_ms"] for run in runs)),
+                    number(median(rates)) + (f" ({number(min(rates))}–{number(max(rates))})" if len(runs) > 1 else ""),
+                    p99(runs),
                     number(median(map(server_cpu_us, runs))),
+                    f"{median(run['disk_read_bytes'] / operations(run) for run in runs) / 1024:,.1f}",
+                    number(median(run["heap_bytes"] for run in runs) / 2**20),
                     f"{median(map(client_percent, runs)):.0f}%",
                     str(sum(run["errors"] for run in runs)),
                 ]
             rows.append(["" if index else workload.title, system, *cells])
-    headings = ["Workload", "System", "Ops/s", "Range", "p99, ms", "Server CPU, µs/op", "Client CPU", "Errors"]
+    headings = ["Workload", "System", "Ops/s", "p99, ms", "Server CPU, µs/op", "Disk reads, KiB/op", "Heap, MiB", "Client CPU", "Errors"]
     failures = [f"- {run['system']} failed `{run['workload']}` in round {run['round']}." for run in results["runs"] if "failure" in run]
-    return "\n".join([table(headings, "|---|---|" + "--:|" * 6, rows), "", *failures]).strip()
+    return "\n".join([table(headings, "|---|---|" + "--:|" * 7, rows), "", *failures]).strip()
 
 
 def conditions(results):
     versions = ", ".join(f"{name} {version}" + f" ({results['build']})" * (name == "Atoll") for name, version in results["versions"].items())
     rounds = max(run["round"] for run in results["runs"])
-    text = f"Measured on {results['date']} with {results['machine']}. Values are medians of {rounds} rounds of {results['seconds']:g} s."
+    method = f"the median of {rounds} runs" if rounds > 1 else "one run"
+    text = (
+        f"Measured on {results['date']} with {results['machine']}. Each value is {method} of {results['seconds']:g} s, on a store that was "
+        f"loaded with {results['loaded_mib']:,} MiB of objects or {results['loaded_records']:,} records and has {results['cache_mib']} MiB of page cache per node."
+    )
+    for kind in SYSTEMS.values():
+        supported = [name for name, workload in WORKLOADS.items() if kind.supports(workload)]
+        measured = {run["workload"] for run in results["runs"] if run["system"] == kind.name}
+        if missing := [f"`{name}`" for name in supported if name not in measured]:
+            text += f" {kind.name} was not measured" + (f" in {', '.join(missing)}." if measured else ".")
     return textwrap.fill(f"{text} Versions: {versions}.", 100, break_on_hyphens=False)
 
 
 def chart(title, panels):
     """Draws a bar chart with its own linear scale for each workload, in two columns."""
-    panel_width, panel_height, bar_width = 400, 136, 210
+    panel_width, panel_height, bar_width = 420, 136, 160
     width, height = 2 * panel_width + 20, 64 + (len(panels) + 1) // 2 * panel_height
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="13" fill="#1f2933">',
         f'<title>{title}</title><rect width="100%" height="100%" rx="8" fill="#fff"/>',
         f'<text x="20" y="28" font-size="17" font-weight="bold">{title}</text>',
-        '<text x="20" y="48" fill="#52606d">Operations per second; higher is better. Bars show the median and lines show the range of the rounds.</text>',
+        '<text x="20" y="48" fill="#52606d">Sustained operations per second; longer bars are better. The p99 latency is in parentheses.</text>',
     ]
     for index, (workload, systems) in enumerate(panels):
         lines.append(f'<g transform="translate({116 + index % 2 * panel_width} {80 + index // 2 * panel_height})">')
@@ -117,17 +150,18 @@ def chart(title, panels):
         scale = bar_width / max((rate(run) for runs in systems.values() for run in runs), default=1)
         for row, (system, runs) in enumerate(systems.items()):
             y, rates, color = 10 + row * 20, list(map(rate, runs)) or [0], "#14a3a8" if system == "Atoll" else "#bcc5ce"
+            label = f"{number(median(rates))} ({p99(runs)} ms)" if runs else "failed"
             lines.append(
                 f'<text x="-96" y="{y + 12}">{system}</text><rect y="{y}" width="{median(rates) * scale:.1f}" height="15" fill="{color}"/>'
                 f'<path d="M{min(rates) * scale:.1f} {y + 7.5}H{max(rates) * scale:.1f}" stroke="#1f2933"/>'
-                f'<text x="{max(rates) * scale + 6:.1f}" y="{y + 12}">{number(median(rates)) if runs else "failed"}</text>'
+                f'<text x="{max(rates) * scale + 6:.1f}" y="{y + 12}">{label}</text>'
             )
         lines.append("</g>")
     return "\n".join([*lines, "</svg>\n"])
 
 
-def replace_section(path, name, *paragraphs):
-    start, end = f"<!-- bench-peers: {name} -->", "<!-- bench-peers: end -->"
+def replace_section(path, name, *paragraphs, tool="peers"):
+    start, end = f"<!-- bench-{tool}: {name} -->", f"<!-- bench-{tool}: end -->"
     text, count = re.subn(f"(?s){start}.*?{end}", lambda _: "\n\n".join([start, *paragraphs, end]), path.read_text())
     if count != 1:
         raise SystemExit(f"{path} must contain one section from {start} to {end}")
@@ -136,6 +170,8 @@ def replace_section(path, name, *paragraphs):
 
 def publish(results):
     """Updates the checked-in results, the charts and the marked sections of the documentation."""
+    if results["seconds"] < PUBLISHED_SECONDS_MIN or not results["cache_mib"]:
+        raise SystemExit(f"published results require --seconds {PUBLISHED_SECONDS_MIN} or more and a limited page cache")
     save(results, Path("benches/peers/results.json"))
     images, manual = [], Path("docs/reference/performance.md")
     for nodes, (file, title) in CHARTS.items():

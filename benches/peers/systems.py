@@ -13,10 +13,11 @@ from pathlib import Path
 
 import load
 from load import Failed
+from page_cache import PageCache
 
 STARTUP_SECONDS = 40
 # Bounds the wait for background work, such as compaction, before a measurement.
-SETTLE_SECONDS = 0.5
+SETTLE_SECONDS = 2
 
 
 class System(contextlib.ExitStack):
@@ -30,6 +31,7 @@ class System(contextlib.ExitStack):
         self.directory = Path(tempfile.mkdtemp(dir=options.data))
         self.environment = {"PATH": os.environ["PATH"], "HOME": self.directory, "TMPDIR": self.directory}
         self.credentials = "GK" + secrets.token_hex(12), secrets.token_hex(32)
+        self.caches = []
         # Client connections are spread evenly over these ports.
         self.ports = self.reserve_ports(nodes)
 
@@ -53,8 +55,12 @@ class System(contextlib.ExitStack):
         return {"args": [self.options.binary if program == "atoll" else program, *arguments], "cwd": self.directory, "env": self.environment}
 
     def spawn(self, line):
+        command = self.command(line)
+        if self.options.cache_mib:
+            self.caches.append(self.enter_context(PageCache(self.options.cache_mib << 20)))
+            command["args"] = self.caches[-1].confine(command["args"])
         with open(self.options.output / f"{self.name.lower()}.log", "ab") as log:
-            process = self.enter_context(subprocess.Popen(**self.command(line), stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+            process = self.enter_context(subprocess.Popen(**command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
         self.callback(process.kill)
         self.processes.append(process)
 
@@ -87,6 +93,11 @@ class System(contextlib.ExitStack):
         """Returns the user and system time of all server processes."""
         stats = [Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split() for process in self.processes]
         return sum(int(ticks) for stat in stats for ticks in stat[11:15]) / os.sysconf("SC_CLK_TCK")
+
+    def process_values(self, file, field):
+        """Returns a field of a file in /proc for each server process."""
+        texts = [Path(f"/proc/{process.pid}/{file}").read_text() for process in self.processes]
+        return [int(re.search(rf"(?m)^{field}:\s*(\d+)", text)[1]) for text in texts]
 
     def settle(self):
         """Flushes dirty pages, and waits until the servers use less than a third of a core."""

@@ -17,6 +17,16 @@ use super::codec::Codec;
 /// Gives 1% false positives.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 
+/// Size ratio of adjacent levels in families with random keys. Compared with the default of 10,
+/// compactions rewrite less data, but overwritten values can add a third to the size, not a ninth.
+const LEVEL_RATIO: f64 = 4.0;
+/// Number of level-0 files that are merged at once in the families that every write changes. Each
+/// merge rewrites all of the next level, and each file adds a filter probe to a read.
+const MERGED_FLUSHES: i32 = 8;
+/// Lower bound on the size limit of the level below level 0. The number of levels is fixed, so a
+/// smaller limit would make the last level of a large store disproportionate.
+const BASE_LEVEL_BYTES_MIN: u64 = 64 * 1024 * 1024;
+
 /// A stalled writer would wait forever for a flush that fails on a full disk.
 const STALL_AT_MEMTABLE_LIMIT: bool = false;
 
@@ -206,13 +216,16 @@ impl Resources {
             table.set_bloom_filter(BLOOM_BITS_PER_KEY, is_block_based);
             table.set_optimize_filters_for_memory(true);
         }
-        options.set_block_based_table_factory(&table);
         options.set_compression_type(DBCompressionType::Lz4);
         if matches!(family, Family::Rows | Family::Names | Family::ConflictLog) {
-            // About 90% of long-lived data is in the last level, where it is written once and
-            // rarely read in full.
+            // Most long-lived data is in the last level. Random keys rewrite that level repeatedly,
+            // so it uses the fastest regular zstd level.
             options.set_bottommost_compression_type(DBCompressionType::Zstd);
+            let level = "bottommost_compression_opts={level=1;enabled=true}";
+            options = with_option_string(&mut options, level.to_owned());
         }
+        options.set_block_based_table_factory(&table);
+        self.size_levels(family, &mut options);
         if self.codec.needs_comparator(family) {
             let codec = self.codec.clone();
             let compare = move |left: &[u8], right: &[u8]| codec.compare(family, left, right);
@@ -222,11 +235,42 @@ impl Resources {
         options
     }
 
+    /// Sizes the levels of the families with random keys in proportion to their flushes (decision
+    /// 0150). Every flush of such a family overlaps all of the next level.
+    fn size_levels(&self, family: Family, options: &mut Options) {
+        // The families share the memtable budget, and rows take most of it.
+        let scale = match family {
+            Family::Rows => 4,
+            Family::Names
+            | Family::Idempotency
+            | Family::Chunks
+            | Family::References
+            | Family::Search
+            | Family::Packs => 1,
+            Family::Meta
+            | Family::Log
+            | Family::LogSeqs
+            | Family::ConflictLog
+            | Family::Raft
+            | Family::Staging => return,
+        };
+        let base_bytes = (2 * self.write_buffer_bytes() as u64).max(BASE_LEVEL_BYTES_MIN);
+        options.set_max_bytes_for_level_base(scale * base_bytes);
+        options.set_max_bytes_for_level_multiplier(LEVEL_RATIO);
+        if matches!(family, Family::Rows | Family::Names) {
+            options.set_level_zero_file_num_compaction_trigger(MERGED_FLUSHES);
+        }
+    }
+
+    /// Returns the size limit of one memtable, which is half the budget. Rows and log grow at similar
+    /// rates, and a single family should not keep hitting the global limit.
+    fn write_buffer_bytes(&self) -> usize {
+        (self.memtable_bytes / 2).clamp(1024 * 1024, 128 * 1024 * 1024)
+    }
+
     fn base_options(&self) -> Options {
         let mut options = Options::default();
-        // Use half the budget: rows and log grow at similar rates, and a single family should not
-        // keep hitting the global limit.
-        options.set_write_buffer_size((self.memtable_bytes / 2).clamp(1024 * 1024, 128 * 1024 * 1024));
+        options.set_write_buffer_size(self.write_buffer_bytes());
         options.set_max_write_buffer_number(4);
         options.set_target_file_size_base(64 * 1024 * 1024);
         options.set_level_compaction_dynamic_level_bytes(true);

@@ -381,7 +381,10 @@ async fn held_version_is_not_read_again_until_its_hold_is_released() {
         .await;
     let rule =
         "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>";
-    client.set_rules(&[rule]).await;
+    // The later deadline of the current version must not postpone the noncurrent version.
+    client
+        .set_rules(&[&format!("<Expiration><Days>30</Days></Expiration>{rule}")])
+        .await;
     assert_eq!(client.reads_of_pass(5).await, 2);
     assert_eq!(client.reads_of_pass(5).await, 0);
     client

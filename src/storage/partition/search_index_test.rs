@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::keys::lifecycle::LifecycleKeys;
 use atoll_core::model::partitions::RowHasher;
 use atoll_core::model::partitions::repair::{Repair, RowRepair};
 use atoll_runtime::env::store::{Durability, Store};
@@ -60,6 +61,13 @@ proptest! {
 fn snapshot_installation_discards_the_index() {
     let (store, mut writer) = region("us");
     writer.build_search_indexes();
+    let lifecycle = LifecycleKeys {
+        partition: PARTITION,
+        bucket: &"shop".parse().unwrap(),
+    };
+    let mut set = WriteSet::new();
+    set.put(Family::Search, &lifecycle.state(), &[]);
+    store.write(&[set], Durability::Deferred).unwrap();
     writer.write(&[object(1), object(2)]);
     install_on(&store, &snapshot_chunks(&*sample_store("us-1", &[5]))).unwrap();
     assert_eq!(contents(&*store, Family::Search), Keys::new());

@@ -14,6 +14,7 @@ use s3s::dto::BucketLifecycleConfiguration;
 
 use crate::harness::objects::expire_all;
 use crate::harness::s3_client::{Client, send, start_with_peer_region, texts};
+use crate::harness::{TestCluster, until};
 
 fn document(rules: &[&str]) -> String {
     let rules: String = rules
@@ -392,4 +393,47 @@ async fn held_version_is_not_read_again_until_its_hold_is_released() {
         .await;
     client.run_lifecycle_after(5).await;
     assert_eq!(client.listed("versions", "VersionId").await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_leader_expires_replicated_objects_without_a_scan() {
+    let mut cluster = TestCluster::builder().region("us", 3).partitions(1).start().await;
+    let rules = document(&[
+        "<Expiration><Days>30</Days></Expiration>",
+        "<Prefix>tmp</Prefix><Expiration><Days>1</Days></Expiration>",
+    ]);
+    cluster[0].s3("PUT /photos", &[], "").await.expect(200);
+    cluster[0]
+        .s3("PUT /photos?lifecycle", &[], rules.as_str())
+        .await
+        .expect(200);
+    for number in 0..20 {
+        cluster[0]
+            .s3(&format!("PUT /photos/{number}"), &[], "kept")
+            .await
+            .expect(200);
+    }
+    let later = cluster[0].now().plus(Duration::from_secs(3 * 24 * 60 * 60));
+    for node in cluster.nodes() {
+        until(async || {
+            expire_all(node, later).await;
+            node.handles().counters.lifecycle_reads.get() >= 20
+        })
+        .await;
+    }
+    cluster[0].s3("PUT /photos/tmp", &[], "due").await.expect(200);
+    let partition = cluster[0].partition_of("photos", "tmp");
+    let leader = cluster.leader_among(&[0, 1, 2], partition).await;
+    cluster.stop_node(&format!("us-{}", leader + 1)).await;
+
+    let leader = &cluster[cluster.leader_among(&[0, 1], partition).await];
+    let reads = &leader.handles().counters.lifecycle_reads;
+    let before = reads.get();
+    until(async || {
+        expire_all(leader, later).await;
+        leader.s3("HEAD /photos/tmp", &[], "").await.status == 404
+    })
+    .await;
+    assert!(reads.get() - before < 20);
+    cluster.stop().await;
 }

@@ -138,6 +138,7 @@ impl ObjectLayer {
     pub fn start(&self, cluster: &ClusterConfig, supervisor: &Supervisor) -> Arc<Sweeper> {
         let node = &self.state;
         let puller = ChunkPuller {
+            scans: parking_lot::Mutex::default(),
             clock: Arc::clone(&node.clock),
             store: Arc::clone(&node.database.store),
             local_chunks: Arc::clone(&self.local_chunks),
@@ -184,6 +185,7 @@ impl ObjectLayer {
             consumers: Arc::clone(&node.consumers),
             identity: node.identity,
             grace,
+            scrubbed_at: parking_lot::Mutex::default(),
             clock: Arc::clone(&node.clock),
             chunks: Arc::clone(&node.chunks),
             replicator: Arc::clone(&self.chunk_replicator),

@@ -1,4 +1,5 @@
-//! Periodic garbage collection of this node's unreferenced chunks (decision 0039).
+//! Periodic garbage collection of this node's unreferenced chunks (decision 0039). A pass examines
+//! only the garbage queue. A rare scrub adds any chunks that the queue is missing (decision 0149).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use atoll_core::model::time::WallTime;
 use atoll_runtime::env::{ChunkError, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
 use atoll_storage::{Garbage, NodeChunks};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::chunks::ChunkReplicator;
@@ -23,6 +25,8 @@ use crate::failure::chunk_failure;
 const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Interval at which a delayed pass checks whether the region has regained its quorums.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between scrubs of the whole chunk index.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(28 * 24 * 3600);
 
 /// Removes chunks that have been unreferenced for the grace period.
 pub struct GarbageCollector {
@@ -34,6 +38,7 @@ pub struct GarbageCollector {
     pub replicator: Arc<ChunkReplicator>,
     pub groups: Arc<GroupTable>,
     pub consumers: Arc<ConsumerCatalog>,
+    pub(crate) scrubbed_at: Mutex<Option<Instant>>,
 }
 
 impl GarbageCollector {
@@ -44,16 +49,31 @@ impl GarbageCollector {
     }
 
     async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
+        let scrubbed_at = *self.scrubbed_at.lock();
+        let is_scrub = scrubbed_at.is_none_or(|at| at.elapsed() >= SCRUB_INTERVAL);
+        if is_scrub {
+            self.queue_all(&activity).await.map_err(chunk_failure)?;
+        }
         // Delay the pass while a group has no quorum. A pending proposal may still commit and
         // reference chunks that appear unreferenced.
         while !self.groups.unreachable_nodes().without_quorum.is_empty() {
             sleep(QUORUM_POLL_INTERVAL).await;
         }
-        let on_progress = |done, total| activity.set_progress(done, Some(total));
-        let collecting = self.collect_once(self.clock.latest_time(), on_progress);
+        let collecting = self.collect_once(self.clock.latest_time());
         let removed = collecting.await.map_err(chunk_failure)?;
         if removed > 0 {
             tracing::info!(region = %self.identity.region, removed, "removed unreferenced chunks");
+        }
+        if is_scrub {
+            // An erasure needs the markers, and purges them itself.
+            if !self.chunks.sweeps.is_erasing() {
+                self.chunks.purge_markers().await.map_err(chunk_failure)?;
+            }
+            // The pull worker starts its first scan itself.
+            if scrubbed_at.is_some() {
+                self.chunks.new_references.request_rescan();
+            }
+            *self.scrubbed_at.lock() = Some(Instant::now());
         }
         Ok(())
     }
@@ -90,22 +110,34 @@ impl GarbageCollector {
         Ok(amount)
     }
 
-    /// Runs one garbage collection pass and returns the number of chunks removed. `on_progress`
-    /// receives the approximate numbers of scanned and total chunks.
-    pub async fn collect_once(
-        &self,
-        now: WallTime,
-        on_progress: impl Fn(u64, u64),
-    ) -> Result<u64, ChunkError> {
-        let pass_started = Instant::now();
-        let uncertainty = self.clock.uncertainty();
+    /// Scans the chunk index, and queues all unreferenced chunks.
+    async fn queue_all(&self, activity: &Activity) -> Result<(), ChunkError> {
         let total = self.chunks.stored().usage().chunks;
         let mut scanned = 0;
+        let mut after = None;
+        loop {
+            activity.set_progress(scanned, Some(total));
+            let started_at = Instant::now();
+            after = self.chunks.queue_unreferenced(after).await?;
+            if after.is_none() {
+                break;
+            }
+            scanned = total.min(scanned + limits::CHUNK_PAGE_MAX as u64);
+            Throttle::HALF.pause(started_at).await;
+        }
+        activity.set_progress(total, Some(total));
+        self.chunks.queues.on_garbage_scrubbed();
+        Ok(())
+    }
+
+    /// Runs one garbage collection pass and returns the number of chunks removed.
+    pub async fn collect_once(&self, now: WallTime) -> Result<u64, ChunkError> {
+        let pass_started = Instant::now();
+        let uncertainty = self.clock.uncertainty();
         let mut removed = 0;
         let mut after = None;
         let mut quarantined = Amount::default();
         loop {
-            on_progress(scanned, total);
             let started_at = Instant::now();
             let now = now.plus(pass_started.elapsed());
             let grace = self.grace.max(self.consumers.backup_delay(now)) + uncertainty;
@@ -121,17 +153,11 @@ impl GarbageCollector {
             if after.is_none() {
                 break;
             }
-            scanned = total.min(scanned + limits::CHUNK_PAGE_MAX as u64);
             Throttle::HALF.pause(started_at).await;
         }
         self.chunks
             .quarantine
             .set_amount(UnknownKind::Chunks, quarantined);
-        // An erasure needs the markers, and purges them itself.
-        if !self.chunks.sweeps.is_erasing() {
-            self.chunks.purge_markers().await?;
-        }
-        on_progress(total, total);
         while self.chunks.stored().compact().await? > 0 {}
         Ok(removed)
     }

@@ -1,5 +1,5 @@
 //! Fetches referenced chunks that are missing on this node. They are discovered as new rows arrive,
-//! and by scanning the reference index.
+//! and otherwise in the pull queue. The reference index is scanned only after a start or a loss.
 //!
 //! In a multi-node region, the partition leader fetches from other regions and followers fetch from
 //! the leader, so each chunk crosses the WAN once. [`PullWorker`](super::PullWorker) schedules the
@@ -11,15 +11,18 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::GroupTable;
+use atoll_core::format::keys::ChunkQueue;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::time::Tick;
 use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::store::Store;
-use atoll_runtime::env::{ChunkError, Clock as _, ClusterClock, Priority};
+use atoll_runtime::env::{ChunkError, ChunkPage, Clock as _, ClusterClock, Priority};
 use atoll_runtime::supervision::Throttle;
 use atoll_storage::{NewReferences, NodeChunks};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
 
@@ -38,6 +41,19 @@ const HUB_COST: u8 = 2;
 const THROTTLE: Throttle = Throttle::new(3).at_most(Duration::from_millis(50));
 /// Interval at which a download checks whether a client's request is fetching its chunks.
 const OBSOLETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum interval between scans of the pull queue, which dequeue the chunks that have arrived.
+pub(super) const QUEUE_SCAN_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The state of the scans for missing chunks.
+#[derive(Default)]
+pub(crate) struct Scans {
+    /// Whether the current scan reads the whole reference index instead of the pull queue.
+    is_full: bool,
+    /// Time of the next scan of the pull queue. A scan in progress finishes first.
+    due: Tick,
+    /// Number of corruptions that were detected before the latest full scan.
+    corruptions: u64,
+}
 
 /// The result of one request to a source.
 #[derive(Default)]
@@ -79,6 +95,7 @@ pub(crate) struct ChunkPuller {
     pub(crate) replicator: Arc<ChunkReplicator>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) admissions: Arc<Admissions>,
+    pub(crate) scans: Mutex<Scans>,
 }
 
 impl ChunkPuller {
@@ -86,7 +103,7 @@ impl ChunkPuller {
     pub(super) async fn find_missing(&self, new_references: Option<NewReferences>) -> Result<(), ChunkError> {
         match new_references {
             None => {}
-            Some(NewReferences::Unknown) => self.start_scan(),
+            Some(NewReferences::Unknown) => self.request_scan(),
             Some(NewReferences::Chunks(chunks)) => match self.chunks.with_listed(chunks).await? {
                 Some(chunks) => {
                     let missing = self.chunks.missing(chunks).await?;
@@ -94,26 +111,80 @@ impl ChunkPuller {
                     for partition in find_losses(&self.replicator, &missing).await? {
                         self.chunks.exposure().on_lost(partition);
                     }
+                    if self.has_new_corruptions() {
+                        self.chunks.queues.push(ChunkQueue::Pull, &missing).await?;
+                    }
                     self.chunks.backlog().insert(missing, self.clock.tick());
                 }
-                None => self.start_scan(),
+                None => self.request_scan(),
             },
         }
+        self.start_queue_scan_if_due();
         let after = self.chunks.backlog().scan_cursor(self.clock.tick());
         if let Some(after) = after {
             let started_at = Instant::now();
-            let found = self.chunks.missing_after(after).await?;
+            let found = Box::pin(self.scan_page(after)).await?;
             for partition in find_losses(&self.replicator, &found.ids).await? {
                 self.chunks.exposure().on_lost_in_scan(partition);
             }
             let now = self.clock.tick();
+            self.scans.lock().is_full &= found.next.is_some();
             self.chunks.backlog().on_scan_page(found.ids, found.next, now);
+            self.start_queue_scan_if_due();
             self.throttle(started_at).await;
         }
         Ok(())
     }
 
+    /// Returns the next missing chunks. They stay in the pull queue until they have arrived.
+    async fn scan_page(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
+        let queues = &self.chunks.queues;
+        let is_full = self.scans.lock().is_full;
+        if is_full {
+            let found = self.chunks.missing_after(after).await?;
+            queues.push(ChunkQueue::Pull, &found.ids).await?;
+            return Ok(found);
+        }
+        let page = queues.page(ChunkQueue::Pull, after).await?;
+        let missing = self.chunks.missing(page.ids.clone()).await?;
+        let missing: BTreeSet<ChunkId> = missing.into_values().flatten().collect();
+        let (ids, done): (Vec<ChunkId>, Vec<ChunkId>) =
+            page.ids.iter().copied().partition(|id| missing.contains(id));
+        let next = page.next;
+        queues.complete(page, done).await?;
+        Ok(ChunkPage { ids, next })
+    }
+
+    /// Returns whether notifications may include corrupt chunks, which no change has queued.
+    fn has_new_corruptions(&self) -> bool {
+        self.chunks.stored().corruptions_detected() != self.scans.lock().corruptions
+    }
+
+    /// Schedules a scan that replaces lost notifications.
+    pub(super) fn request_scan(&self) {
+        if self.chunks.new_references.take_rescan_request() || self.has_new_corruptions() {
+            let corruptions = self.chunks.stored().corruptions_detected();
+            *self.scans.lock() = Scans {
+                is_full: true,
+                corruptions,
+                ..Scans::default()
+            };
+            self.start_scan();
+        } else {
+            self.scans.lock().due = Tick::default();
+        }
+    }
+
+    fn start_queue_scan_if_due(&self) {
+        let now = self.clock.tick();
+        let due = self.scans.lock().due;
+        if due <= now && !self.chunks.backlog().is_scanning(now) {
+            self.start_scan();
+        }
+    }
+
     fn start_scan(&self) {
+        self.scans.lock().due = self.clock.tick().plus(QUEUE_SCAN_INTERVAL);
         self.chunks.exposure().lost_in_scan.clear();
         self.chunks.backlog().start_scan();
     }

@@ -17,13 +17,11 @@ use tokio::task::{JoinError, JoinSet};
 
 use crate::chunks::ChunkSource;
 use crate::failure::chunk_failure;
-use crate::pull::{ChunkPuller, Download};
+use crate::pull::{ChunkPuller, Download, QUEUE_SCAN_INTERVAL};
 use crate::pull_queue::{Pull, PullPlan, PullQueue};
 
 /// Delay before retrying after a store error, and interval between checks for reconnected nodes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum wait for new chunk references while no chunks are missing.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Number of concurrent searches for sources above which due chunks wait, and form larger searches.
 const SEARCHES_MAX: usize = 128;
 /// Minimum time for which a pull that bypasses the leader or a hub stays queued.
@@ -43,7 +41,7 @@ pub(crate) struct PullWorker {
     downloads: JoinSet<Download>,
     /// The nodes that were connected at the last check. Updated only while pulls are failing.
     connected: BTreeSet<NodeId>,
-    /// Scan cursor at the last error, until the restarted scan has passed that cursor.
+    /// Scan cursor at the last error, until the scan has passed that cursor.
     failed_at: Option<ChunkId>,
     /// The last chunk that could not be stored, until that chunk leaves the backlog.
     unstored: Option<ChunkId>,
@@ -72,7 +70,8 @@ impl Worker for PullWorker {
         let cursor = backlog.scan_cursor(puller.clock.tick()).flatten();
         if let Err(error) = result {
             self.failed_at = cursor;
-            backlog.start_scan();
+            drop(backlog);
+            puller.request_scan();
             return Err(chunk_failure(error));
         }
         if let Some(error) = self.store_error.take() {
@@ -107,7 +106,7 @@ impl Worker for PullWorker {
 
 impl PullWorker {
     pub(crate) fn start(puller: ChunkPuller, supervisor: &Supervisor) {
-        let schedule = Schedule::every(IDLE_TIMEOUT)
+        let schedule = Schedule::every(QUEUE_SCAN_INTERVAL)
             .first_after(Duration::ZERO)
             .retry(Backoff::new(RETRY_DELAY, RETRY_DELAY));
         let puller = Arc::new(puller);

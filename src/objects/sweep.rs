@@ -350,8 +350,7 @@ impl Sweeper {
         Ok(sizes.map(|size| size + limits::CHUNK_OVERHEAD_BYTES).sum())
     }
 
-    /// Scans all chunks of `owner` once and removes the chunks that are unreferenced and not in
-    /// use.
+    /// Removes the chunks of `owner` that are unreferenced and not in use.
     async fn sweep(&self, owner: ChunkOwner, cause: Cause) -> Result<(), Failure> {
         let chunks = &self.chunks;
         let mut uncharged_bytes = 0;

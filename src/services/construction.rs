@@ -123,14 +123,14 @@ impl ServiceLayer {
             node.{identity, status}, credentials, request_totals, executor, chunk_replicator);
         let inventory = component!(Inventory:
             node.{identity, database, peers, groups, health_checker, chunks, partitions, conditions, local_replica},
-            raft, local_chunks, encryption, packs, pack_region);
+            raft, local_chunks, encryption, packs, pack_region, chunk_replicator);
         let obstacles = Arc::default();
         let departure_survey = component!(DepartureSurvey:
             node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
         let surveyors = Arc::default();
         let surveyor = component!(DurabilitySurveyor:
             node.{namespaces, identity, peers, groups},
-            inventory, chunk_replicator, departure_survey, surveyors, pack_region);
+            inventory, departure_survey, surveyors, pack_region);
         let engines = Arc::default();
         let node_admin = component!(NodeAdmin:
             node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use atoll_core::format::keys::{ReferenceKey, Referrer, RowKey};
 use atoll_core::format::manifest;
 use atoll_core::format::values::{decode_held_chunk, decode_unused_since, encode_unused_since};
+use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
 use atoll_core::model::objects::Uptime;
 use atoll_core::model::objects::object::ChunkId;
@@ -206,6 +207,16 @@ pub fn needed_after(
     Ok((needed, next))
 }
 
+/// Returns the partitions whose rows reference a chunk, directly or through a manifest.
+pub fn partitions_needing(store: &dyn Store, chunk: &ChunkId) -> Result<BTreeSet<PartitionId>, StoreError> {
+    let mut partitions = BTreeSet::new();
+    visit_rows(store, chunk, |row| {
+        partitions.insert(row.partition);
+        ControlFlow::Continue(())
+    })?;
+    Ok(partitions)
+}
+
 /// Returns up to `limit` rows that need any of `chunks`.
 pub fn rows_needing(
     store: &dyn Store,
@@ -258,20 +269,38 @@ pub(super) fn all_needed_by(
     limit: usize,
 ) -> Result<Vec<RowKey>, StoreError> {
     let mut rows = Vec::new();
+    visit_rows(store, chunk, |row| {
+        if rows.len() == limit {
+            return ControlFlow::Break(());
+        }
+        rows.push(row);
+        ControlFlow::Continue(())
+    })?;
+    Ok(rows)
+}
+
+/// Visits the rows that reference the chunk directly or through a manifest.
+fn visit_rows(
+    store: &dyn Store,
+    chunk: &ChunkId,
+    mut visit: impl FnMut(RowKey) -> ControlFlow<()>,
+) -> Result<(), StoreError> {
+    let mut flow = ControlFlow::Continue(());
     let mut pending = vec![*chunk];
-    while let Some(next) = pending.pop() {
+    while flow.is_continue()
+        && let Some(next) = pending.pop()
+    {
         visit_referrers(store, &next, |referrer, _| {
             match referrer {
-                _ if rows.len() == limit => return ControlFlow::Break(()),
-                Some(Referrer::Row(row)) => rows.push(row),
+                Some(Referrer::Row(row)) => flow = visit(row),
                 // Manifests are not nested, and each also lists itself.
                 Some(Referrer::Manifest(manifest)) if next == *chunk && manifest != next => {
                     pending.push(manifest);
                 }
                 _ => {}
             }
-            ControlFlow::Continue(())
+            flow
         })?;
     }
-    Ok(rows)
+    Ok(())
 }

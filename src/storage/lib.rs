@@ -57,6 +57,7 @@
 
 mod chunk_demand;
 mod chunk_markers;
+mod chunk_queues;
 mod chunk_references;
 mod chunk_sweeps;
 mod chunks;
@@ -101,7 +102,8 @@ mod stopping_store;
 
 pub use chunk_demand::{DemandReader, expired_accesses};
 pub use chunk_markers::Garbage;
-pub use chunk_references::{needed_after, rows_needing};
+pub use chunk_queues::{ChunkQueues, QueuePage};
+pub use chunk_references::{needed_after, partitions_needing, rows_needing};
 pub use chunk_sweeps::InDoubt;
 pub use chunks::FileChunks;
 #[cfg(any(test, feature = "testing"))]

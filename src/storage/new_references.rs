@@ -1,6 +1,8 @@
 //! Queue of newly referenced chunks, consumed by the task that fetches missing chunks. Nothing is
 //! queued until the consumer first polls.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
@@ -12,7 +14,7 @@ use tokio::sync::Notify;
 pub enum NewReferences {
     /// These chunks have gained a reference.
     Chunks(Vec<ChunkId>),
-    /// The new references were not tracked, so the consumer must scan the whole reference index.
+    /// The new references were not tracked, so the consumer must scan the persistent pull queue.
     /// Returned on the first poll, after the queue overflows, and after row changes that bypassed
     /// the log.
     Unknown,
@@ -25,6 +27,7 @@ pub struct ReferenceQueue {
     pending: Mutex<Option<NewReferences>>,
     changed: Notify,
     added: ChangeNotifier,
+    needs_full_scan: AtomicBool,
 }
 
 impl ReferenceQueue {
@@ -47,9 +50,21 @@ impl ReferenceQueue {
         self.changed.notify_one();
     }
 
-    /// Requests a full scan of the chunk reference index. Call this when rows may have changed
-    /// without going through the log.
+    /// Requests a scan of the whole reference index. Call this when unknown chunks may have been
+    /// lost.
     pub fn request_rescan(&self) {
+        self.needs_full_scan.store(true, Ordering::Relaxed);
+        self.request_queue_scan();
+    }
+
+    /// Returns whether [`Self::request_rescan`] was called since the previous call.
+    pub fn take_rescan_request(&self) -> bool {
+        self.needs_full_scan.swap(false, Ordering::Relaxed)
+    }
+
+    /// Requests a scan of the pull queue. Call this when rows may have changed without going
+    /// through the log.
+    pub fn request_queue_scan(&self) {
         self.added.notify();
         let mut pending = self.pending.lock();
         if pending.is_some() {

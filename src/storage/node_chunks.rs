@@ -17,7 +17,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::Referrer;
+use atoll_core::format::keys::{ChunkQueue, Referrer};
 use atoll_core::format::manifest;
 use atoll_core::model::cluster::ExposureState;
 use atoll_core::model::ids::PartitionId;
@@ -32,6 +32,7 @@ use tokio::sync::RwLock;
 
 use crate::chunk_demand::{DemandReader, is_expanded, partitions_that_had, unexpanded_manifests};
 use crate::chunk_markers::MarkerUpdate;
+use crate::chunk_queues::{ChunkQueues, record_change};
 use crate::chunk_references::{
     ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
 };
@@ -76,7 +77,8 @@ pub struct NodeChunks {
     /// Held shared while storing a manifest, and exclusively while deleting manifest references.
     manifests: RwLock<()>,
     /// Newly referenced chunks, which this node may have to fetch.
-    pub new_references: ReferenceQueue,
+    pub new_references: Arc<ReferenceQueue>,
+    pub queues: ChunkQueues,
     /// State of the sweeps that remove unreferenced chunks before their grace period ends.
     pub sweeps: ChunkSweeps,
     pub quarantine: QuarantineStore,
@@ -97,14 +99,21 @@ impl NodeChunks {
         clock: Arc<dyn Clock>,
         quarantine: Duration,
     ) -> Self {
+        let new_references = Arc::<ReferenceQueue>::default();
         Self {
             catalog: CatalogReader::new(database.clone()),
+            queues: ChunkQueues::new(
+                database.clone(),
+                Arc::clone(&chunks),
+                Arc::clone(&new_references),
+                clock.now(),
+            ),
             quarantine: QuarantineStore::new(database.clone(), Arc::clone(&clock), quarantine),
             chunks,
             database,
             clock,
             manifests: RwLock::new(()),
-            new_references: ReferenceQueue::default(),
+            new_references,
             sweeps: ChunkSweeps::default(),
             manifest_ages: Mutex::default(),
             backlog: Mutex::default(),
@@ -144,13 +153,16 @@ impl NodeChunks {
     /// [`ChunkError::Store`].
     pub async fn put(&self, chunk: Chunk) -> Result<(ChunkId, Vec<ChunkId>), ChunkError> {
         let id = chunk.id();
-        let Some((listed, references)) = manifest_references(id, chunk.bytes()) else {
-            return Ok((self.chunks.put(chunk).await?, Vec::new()));
+        let Some((listed, mut references)) = manifest_references(id, chunk.bytes()) else {
+            return Ok((self.store_and_queue(chunk).await?, Vec::new()));
         };
+        for chunk in &listed {
+            record_change(&mut references, chunk);
+        }
         let guard = self.manifests.read().await;
         // Synced, because the manifest survives a crash and its references must too.
         self.database.commit(references, Durability::Synced).await?;
-        let put = self.chunks.put(chunk).await;
+        let put = self.store_and_queue(chunk).await;
         drop(guard);
         if put.is_err() {
             // Stale references would keep the listed chunks alive. If this cleanup fails, the next
@@ -165,6 +177,15 @@ impl NodeChunks {
             let _ = self.purge_manifest_references(&referenced, [id].into()).await;
         }
         Ok((put?, listed))
+    }
+
+    async fn store_and_queue(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
+        let id = self.chunks.put(chunk).await?;
+        let mut set = WriteSet::new();
+        record_change(&mut set, &id);
+        // If this write is lost and no row follows, the chunk stays until the next scrub.
+        drop(self.database.submit(set, Durability::Deferred));
+        Ok(id)
     }
 
     /// Filters `chunks` down to the chunks that are needed by a row but missing on this node, and
@@ -182,16 +203,19 @@ impl NodeChunks {
         if absent.is_empty() {
             return Ok(missing);
         }
-        let absent = self.without_covered(absent).await?;
         let read = move |store: &dyn Store| {
+            let mut needed = BTreeMap::new();
             for chunk in absent {
-                if let Some(row) = needed_by(store, &chunk)? {
-                    missing.entry(row.partition).or_default().push(chunk);
-                }
+                needed.extend(needed_by(store, &chunk)?.map(|row| (chunk, row.partition)));
             }
-            Ok(missing)
+            Ok(needed)
         };
-        Ok(self.read_index(read).await?)
+        // The catalog is read last, because its rows can be on other nodes.
+        let needed: BTreeMap<ChunkId, PartitionId> = self.read_index(read).await?;
+        for chunk in self.without_covered(needed.keys().copied().collect()).await? {
+            missing.entry(needed[&chunk]).or_default().push(chunk);
+        }
+        Ok(missing)
     }
 
     /// Returns the partitions that need any of the `missing` chunks that this node once had.
@@ -254,7 +278,7 @@ impl NodeChunks {
 
     /// Returns `chunks` and the chunks that the stored manifests among them list. A row that adds a
     /// reference to a stored manifest can require replicas of chunks that are only in packs.
-    /// Returns `None` if there are too many chunks, in which case the caller must scan the index.
+    /// Returns `None` if there are too many chunks, in which case the caller must scan the queue.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -421,6 +445,10 @@ impl NodeChunks {
             );
         }
         self.apply_changes(changes).await?;
+        if !gone.is_empty() {
+            let ids: Vec<ChunkId> = referenced.keys().copied().collect();
+            self.queues.push(ChunkQueue::Garbage, &ids).await?;
+        }
         Ok(gone)
     }
 

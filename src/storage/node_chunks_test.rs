@@ -102,6 +102,7 @@ impl Fixture {
         let row = Self::row_key(row);
         let mut set = WriteSet::new();
         for chunk in chunks {
+            record_change(&mut set, chunk);
             set.put(Family::References, &ReferenceKey::for_row(chunk, &row), &[]);
         }
         self.store.write(&[set], Durability::Deferred).unwrap();
@@ -112,6 +113,7 @@ impl Fixture {
         let row = Self::row_key(row);
         let mut set = WriteSet::new();
         for chunk in chunks {
+            record_change(&mut set, chunk);
             set.delete(Family::References, &ReferenceKey::for_row(chunk, &row));
             set.put(
                 Family::References,
@@ -628,4 +630,44 @@ async fn referenced_chunks_survive_concurrent_gc() {
         task.unwrap();
     }
     assert!(race.removed.load(Ordering::SeqCst) >= REMOVALS);
+}
+
+#[tokio::test]
+async fn garbage_collection_examines_only_changed_chunks() {
+    let node = Fixture::new();
+    let mut ids = Vec::new();
+    for number in 0..1500_u32 {
+        ids.push(node.put(&number.to_be_bytes()).await);
+    }
+    let manifest = node.put_manifest(&ids[..2]).await;
+    node.add_references(0, &[manifest]);
+    node.add_references(1, &ids[2..]);
+    let queues = &node.chunks.queues;
+    let queued = async || queues.page(ChunkQueue::Garbage, None).await.unwrap();
+    assert_eq!((node.collect().await, queued().await.ids.len()), (0, 0));
+
+    node.remove_references(0, &[manifest]);
+    let outdated = queued().await;
+    let changed = outdated.ids.clone();
+    assert_eq!(changed.len(), 3);
+    // A change during the examination keeps the chunks queued.
+    node.remove_references(0, &[manifest]);
+    queues.distribute().await.unwrap();
+    queues.complete(outdated, changed).await.unwrap();
+    assert_eq!(node.collect().await, 0);
+    node.clock.advance(GRACE);
+    assert_eq!(node.collect().await, 3);
+    assert_eq!((node.collect().await, queued().await.ids.len()), (0, 0));
+
+    // Only a scrub finds a chunk that an earlier release has stored.
+    let old = node
+        .chunks
+        .stored()
+        .put(Bytes::from_static(b"old").into())
+        .await
+        .unwrap();
+    assert_eq!(queued().await.ids, []);
+    let next = node.chunks.queue_unreferenced(None).await.unwrap();
+    node.chunks.queue_unreferenced(next).await.unwrap();
+    assert_eq!(queued().await.ids, [old]);
 }

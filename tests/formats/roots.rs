@@ -122,6 +122,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_core::format::consumer::FeedUser>();
     sampler.add::<atoll_core::format::consumer::SinkProgress>();
     sampler.add::<atoll_core::format::HeldPartitions>();
+    sampler.add::<atoll_core::format::SurveyCounts>();
     sampler.add::<atoll_core::format::NodeDurabilityReport>();
     sampler.add::<atoll_core::format::redaction::StoredPart>();
     sampler.add::<atoll_core::format::FencedMembers>();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use atoll_core::format::packs::{PackRequest, ReferenceSurvey, ReleaseSurvey};
 use atoll_core::format::{
     BarrierRequest, ChunkRequest, DepartureRequest, DurabilityRequest, HeldPartitions, LogEnd, LogPage,
-    LogRequest, NodeDurabilityReport, PeerRequest, RelayOutcome,
+    LogRequest, NodeDurabilityReport, PeerRequest, RelayOutcome, SurveyCounts, SurveyStep,
 };
 use atoll_core::model::causality::{Frontier, SessionToken};
 use atoll_core::model::cluster::placement::PlacementName;
@@ -117,6 +117,9 @@ define_rpcs! {
     GetHeldPartitions -> RpcResult<HeldPartitions> = DurabilityRequest::Partitions;
     ListReferences(after: Option<ChunkId>) -> RpcResult<ChunkIdPage> = DurabilityRequest::References(after);
     FindReferrers(ids: Vec<ChunkId>) -> RpcResult<BTreeSet<RowId>> = DurabilityRequest::Referrers(ids);
+    RunSurveyStep(step: Box<SurveyStep>) -> RpcResult<(SurveyCounts, Option<ChunkId>)> =
+        DurabilityRequest::Step(step);
+    QueueIncomplete(ids: Vec<ChunkId>) -> RpcResult<()> = DurabilityRequest::QueueIncomplete(ids);
 }
 
 /// Makes a node read something that it stores. The response is whether the read has failed.

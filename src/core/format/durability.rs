@@ -1,15 +1,16 @@
 //! The requests with which a region's nodes survey their redundancy. They are sent only to nodes
 //! that support feature level 3.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::durability::DurabilityFindings;
-use crate::model::health::Condition;
+use crate::model::durability::{Check, DurabilityFindings, Elsewhere, Redundancy};
+use crate::model::health::{Condition, Subject};
 use crate::model::ids::NodeId;
-use crate::model::objects::{ChunkId, ShardId};
+use crate::model::limits;
+use crate::model::objects::{ChunkId, ShardId, StorageReport};
 use crate::model::partitions::PartitionSet;
 use crate::model::records::RowId;
 
@@ -30,6 +31,10 @@ pub enum DurabilityRequest {
     VerifyShard(ShardId, u32),
     /// Checks the root key that the node needs to restart, and returns whether that has failed.
     VerifyRootKey,
+    /// Returns the [`SurveyCounts`] of the next part of the node's share, and the next cursor.
+    Step(Box<SurveyStep>),
+    /// Queues the chunks that the node references, so that surveys of changes examine them.
+    QueueIncomplete(Vec<ChunkId>),
 }
 
 /// The partition replicas on one node.
@@ -38,6 +43,116 @@ pub struct HeldPartitions {
     pub held: PartitionSet,
     /// The replicas that have applied everything that was committed before the request.
     pub current: PartitionSet,
+    /// The replicas that reference a manifest that has not arrived.
+    pub unexpanded: PartitionSet,
+}
+
+/// The nodes that take part in a survey.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurveyRoster {
+    /// The storage of each member, or `None` if it did not respond.
+    pub reports: Vec<(NodeId, Option<StorageReport>)>,
+    pub partitions: BTreeMap<NodeId, HeldPartitions>,
+    /// The members that responded.
+    pub members: BTreeSet<NodeId>,
+    /// `members`, and the removed nodes that still supply chunks.
+    pub sources: BTreeSet<NodeId>,
+    pub staying: BTreeSet<NodeId>,
+    /// The responding members that stay and have room for more data.
+    pub receivers: BTreeSet<NodeId>,
+}
+
+impl SurveyRoster {
+    #[must_use]
+    pub fn nodes_where(&self, is_selected: impl Fn(&NodeId, &HeldPartitions) -> bool) -> Vec<NodeId> {
+        let selected = self
+            .partitions
+            .iter()
+            .filter(|(node, held)| is_selected(node, held));
+        selected.map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the nodes whose rows determine the chunks in use. An outdated replica can reference
+    /// deleted objects, so it is included only if a partition has no better replica.
+    #[must_use]
+    pub fn referrers(&self) -> BTreeSet<NodeId> {
+        let up_to_date = self.partitions.values().filter(|node| node.held == node.current);
+        let covered = up_to_date.flat_map(|node| node.current.iter()).collect();
+        let selected = self
+            .nodes_where(|_, node| node.held == node.current || !node.held.difference(&covered).is_empty());
+        selected.into_iter().collect()
+    }
+}
+
+/// The chunks that a survey examines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SurveyScope {
+    All,
+    /// The chunks that have changed since they were last found to be complete.
+    Changed,
+}
+
+/// A request to examine the next chunks that a node's rows reference.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurveyStep {
+    pub roster: SurveyRoster,
+    /// The partitions whose chunks the node counts.
+    pub counted: PartitionSet,
+    pub scope: SurveyScope,
+    pub check: Option<Check>,
+    pub after: Option<ChunkId>,
+}
+
+/// The totals of a part of a survey.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurveyCounts {
+    pub findings: DurabilityFindings,
+    pub check: Option<Check>,
+    /// Examples of lost chunks.
+    pub lost: Vec<ChunkId>,
+    /// Examples of the chunks that only unreachable nodes may have.
+    pub unavailable: Vec<ChunkId>,
+    /// The lowest tolerance of the complete chunks, without any surplus copies.
+    pub tolerances: BTreeMap<Subject, usize>,
+    /// Number of entries that have left the nodes' queues.
+    pub dequeued: u64,
+    /// Whether a node has failed to queue an incomplete chunk.
+    pub has_unqueued: bool,
+}
+
+impl SurveyCounts {
+    /// Records the tolerance that a complete chunk keeps while it is not examined again.
+    pub fn record_tolerance(&mut self, data: &Redundancy) {
+        if data.is_complete() && data.elsewhere != Elsewhere::ColdStore {
+            self.limit_tolerance(data.subject, data.target);
+        }
+    }
+
+    fn limit_tolerance(&mut self, subject: Subject, tolerance: usize) {
+        let lowest = self.tolerances.entry(subject).or_insert(tolerance);
+        *lowest = tolerance.min(*lowest);
+    }
+
+    /// Adds the counts of other chunks.
+    pub fn merge(&mut self, other: Self) {
+        for (subject, tally) in &other.findings.tallies {
+            self.findings.tallies.entry(*subject).or_default().merge(tally);
+        }
+        if let Some(other) = other.check {
+            self.check
+                .get_or_insert_with(|| other.without_hazards())
+                .merge(other);
+        }
+        self.lost.extend(other.lost);
+        self.lost.truncate(limits::CHUNK_PAGE_MAX);
+        self.unavailable.extend(other.unavailable);
+        self.unavailable.truncate(limits::CHUNK_PAGE_MAX);
+        for (subject, tolerance) in other.tolerances {
+            self.limit_tolerance(subject, tolerance);
+        }
+        self.dequeued = self.dequeued.saturating_add(other.dequeued);
+        self.has_unqueued |= other.has_unqueued;
+    }
 }
 
 /// The result of a survey of one engine.

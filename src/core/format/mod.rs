@@ -50,7 +50,10 @@ pub use chunks::{
     ChunkLocation, ChunkSize, RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber,
     SegmentUsage, decode_owner_bytes, encode_owner_bytes,
 };
-pub use durability::{DurabilityRequest, HeldPartitions, NodeDurabilityReport, SurveyResult};
+pub use durability::{
+    DurabilityRequest, HeldPartitions, NodeDurabilityReport, SurveyCounts, SurveyResult, SurveyRoster,
+    SurveyScope, SurveyStep,
+};
 pub use fenced::{FencedMembers, decode_fenced, encode_fenced};
 pub use heartbeat::{Acknowledgement, HealthSample, HeartbeatNumber, NodeHeartbeat, RepeatedHeartbeat};
 pub use log_requests::{LogEnd, LogFilter, LogPage, LogRequest};

@@ -253,7 +253,10 @@ impl PeerRequest {
             {
                 reject("it exceeds a limit on packs")?;
             }
-            Self::Durability(DurabilityRequest::Referrers(chunks)) | Self::Replicate(chunks)
+            Self::Durability(
+                DurabilityRequest::Referrers(chunks) | DurabilityRequest::QueueIncomplete(chunks),
+            )
+            | Self::Replicate(chunks)
                 if chunks.len() > limits::CHUNK_PAGE_MAX =>
             {
                 reject(format!("it lists {} chunks", chunks.len()))?;

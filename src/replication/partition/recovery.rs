@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::partitions::{DigestTree, RowHasher};
 use atoll_core::model::replication::Inbox;
@@ -101,7 +102,11 @@ impl PartitionEngine {
         self.publish_replica_status();
         // A write with an unknown outcome, possibly by a failed actor, may have added chunk
         // references.
-        services.chunks.new_references.request_rescan();
+        services.chunks.new_references.request_queue_scan();
+        // A snapshot of the pack catalog does not identify the chunks whose packs were lost.
+        if partition == SYSTEM_PARTITION {
+            services.chunks.new_references.request_rescan();
+        }
         Ok(())
     }
 

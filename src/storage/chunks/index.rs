@@ -135,6 +135,11 @@ impl Index {
         self.segments.lock().clone()
     }
 
+    /// Returns the usage of one segment, which is zero if the segment is not indexed.
+    pub(super) fn usage_of(&self, number: SegmentNumber) -> SegmentUsage {
+        self.segments.lock().get(&number).copied().unwrap_or_default()
+    }
+
     /// Returns the cipher of a segment, or `None` if the segment is not encrypted. A segment that is
     /// not in the index counts as new.
     pub(super) fn cipher_of(&self, number: SegmentNumber) -> Option<&Cipher> {

@@ -11,6 +11,7 @@
 mod appender;
 mod check;
 mod index;
+mod live_chunks;
 #[cfg(any(test, feature = "testing"))]
 mod memory;
 mod put_clock;
@@ -64,7 +65,7 @@ pub(super) use check::check_chunks;
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{ChunkMemory, MemoryChunks};
 
-/// Number of segments that an erasure or the encryption of old data rewrites per scan of the index.
+/// Number of segments that an erasure or the encryption of old data rewrites in one step.
 /// Bounds the memory for the locations of their chunks.
 const REWRITTEN_SEGMENTS_MAX: usize = 16;
 
@@ -338,29 +339,9 @@ impl FileChunks {
         &self,
         segments: &[SegmentNumber],
     ) -> Result<BTreeMap<SegmentNumber, Vec<Located>>, ChunkError> {
-        let mut after = None;
-        let mut moves = BTreeMap::<_, Vec<_>>::new();
-        let usage = self.index.segments();
-        let mut has_more = segments
-            .iter()
-            .any(|number| usage.get(number).is_some_and(|used| used.chunks > 0));
-        // The scan reads the whole index, so it is skipped if there is nothing to move.
-        while has_more {
-            let page = self
-                .read(move |reader| Ok(reader.index().page(after.as_ref())?))
-                .await?;
-            after = page.last().map(|(last, _)| *last);
-            has_more = after.is_some();
-            for (id, location) in page {
-                if segments.contains(&location.segment) {
-                    moves.entry(location.segment).or_default().push((id, location));
-                }
-            }
-        }
-        for chunks in moves.values_mut() {
-            chunks.sort_by_key(|(_, location)| location.offset);
-        }
-        Ok(moves)
+        let segments = segments.to_vec();
+        self.read(move |reader| Ok(live_chunks::find(reader.index(), &segments)?))
+            .await
     }
 
     /// Moves the live chunks out of sealed segments and deletes the files. Returns the bytes freed.

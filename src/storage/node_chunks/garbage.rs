@@ -1,9 +1,10 @@
 //! Finds a node's unreferenced chunks, tracks their release, and removes them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::Referrer;
+use atoll_core::format::keys::{ChunkQueue, Referrer};
 use atoll_core::format::manifest;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::objects::{ChunkOwner, ChunkRelease, Evidence};
@@ -14,8 +15,16 @@ use atoll_runtime::env::{ChunkError, IsUsed};
 use super::{NodeChunks, store_error};
 use crate::chunk_demand::{DemandReader, may_be_packed};
 use crate::chunk_markers::{Garbage, GarbageScan, marker, read_releases, release_unknown};
+use crate::chunk_queues::QueuePage;
 use crate::chunk_references::{PART_MARKER, ReferenceStatus, reference_key, referenced_after};
 use crate::pack_catalog::PackCatalog;
+
+/// The treatment of the release markers of chunks that this node does not store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Markers {
+    Keep,
+    Purge,
+}
 
 impl NodeChunks {
     /// Like [`Self::unreferenced_after`], but omits the chunks in quarantine.
@@ -31,8 +40,20 @@ impl NodeChunks {
         Ok((garbage, next))
     }
 
-    /// Scans one page of stored chunks, starting past the cursor `after`. Returns the candidates
-    /// for garbage collection, including those in quarantine, and the cursor for the next page.
+    /// Queues the unreferenced chunks in one page of stored chunks. Returns the next cursor.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn queue_unreferenced(&self, after: Option<ChunkId>) -> Result<Option<ChunkId>, ChunkError> {
+        let mut page = self.chunks.list(after).await?;
+        let referenced = BTreeSet::from_iter(self.referenced(page.ids.clone()).await?);
+        page.ids.retain(|id| !referenced.contains(id));
+        self.queues.push(ChunkQueue::Garbage, &page.ids).await?;
+        Ok(page.next)
+    }
+
+    /// Examines one page of the garbage queue, and purges its obsolete markers. Returns the
+    /// candidates for garbage collection, including those in quarantine, and the next cursor.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -42,11 +63,18 @@ impl NodeChunks {
         grace: Duration,
         now: WallTime,
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let page = self.chunks.list(after).await?;
-        Ok((self.garbage_in(page.ids, grace, now).await?, page.next))
+        let page = self.queues.page(ChunkQueue::Garbage, after).await?;
+        // An erasure needs the markers, and purges them itself.
+        let markers = if self.sweeps.is_erasing() {
+            Markers::Keep
+        } else {
+            Markers::Purge
+        };
+        Box::pin(self.garbage_in_queue(page, markers, grace, now)).await
     }
 
-    /// Like [`Self::unreferenced_after`], but considers only chunks that belong to `owner`.
+    /// Like [`Self::unreferenced_after`], but considers only chunks that belong to `owner`, and
+    /// keeps the markers. Reads the chunk index if the queue may be incomplete, or during an erasure.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -57,9 +85,54 @@ impl NodeChunks {
         grace: Duration,
         now: WallTime,
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let mut page = self.chunks.list(after).await?;
+        if !self.queues.has_all_garbage() || self.sweeps.is_erasing() || self.sweeps.is_erased(owner) {
+            let mut page = self.chunks.list(after).await?;
+            page.ids.retain(|id| id.owner() == owner);
+            return Ok((self.garbage_in(page.ids, grace, now).await?, page.next));
+        }
+        if after == Some(ChunkId::lower_bound(owner)) {
+            Box::pin(self.queues.distribute()).await?;
+        }
+        let mut page = self.queues.page(ChunkQueue::Garbage, after).await?;
         page.ids.retain(|id| id.owner() == owner);
-        Ok((self.garbage_in(page.ids, grace, now).await?, page.next))
+        Box::pin(self.garbage_in_queue(page, Markers::Keep, grace, now)).await
+    }
+
+    /// Returns the garbage in `page` and the next cursor. Dequeues the chunks that are referenced or
+    /// not stored, once their markers need no further cleanup.
+    async fn garbage_in_queue(
+        &self,
+        page: QueuePage,
+        markers: Markers,
+        grace: Duration,
+        now: WallTime,
+    ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
+        let ids = page.ids.clone();
+        let infos = self.chunks.describe(&ids).await?;
+        let read = move |store: &dyn Store| {
+            let mut unreferenced = Vec::new();
+            let mut marked = Vec::new();
+            let mut done = Vec::new();
+            for (id, info) in ids.into_iter().zip(infos) {
+                let status = ReferenceStatus::read(store, &id)?;
+                let has_marker = status.is_released || status.unused_since.is_some();
+                if info.is_some() && !status.has_owner {
+                    unreferenced.push(id);
+                } else if !has_marker {
+                    done.push(id);
+                } else if status.has_owner || markers == Markers::Purge {
+                    marked.push(id);
+                    done.push(id);
+                }
+            }
+            Ok((unreferenced, marked, done))
+        };
+        let (unreferenced, marked, done) = self.read_index(read).await?;
+        let garbage = self.garbage_in(unreferenced, grace, now).await?;
+        self.purge_markers_of(marked).await?;
+        let next = page.next;
+        self.queues.complete(page, done).await?;
+        Ok((garbage, next))
     }
 
     /// Returns the chunks among `ids` that an earlier scan found unreferenced at least `grace` ago.
@@ -147,8 +220,10 @@ impl NodeChunks {
     /// [`ChunkError::Store`].
     pub async fn release_unknown(&self, ids: Vec<ChunkId>, age: Duration) -> Result<(), ChunkError> {
         let uptime = self.quarantine.now();
+        let queued = ids.clone();
         let read = move |store: &dyn Store| release_unknown(store, ids, age, uptime);
-        Ok(self.apply_changes(self.read_index(read).await?).await?)
+        self.apply_changes(self.read_index(read).await?).await?;
+        self.queues.push(ChunkQueue::Garbage, &queued).await
     }
 
     /// Returns this node's evidence for each chunk.
@@ -173,6 +248,7 @@ impl NodeChunks {
     }
 
     /// Deletes the markers of all chunks that are referenced, or neither on this node nor in a pack.
+    /// Scans the whole reference index.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -190,9 +266,28 @@ impl NodeChunks {
                 .collect();
             self.purge_markers_of(marked).await?;
             if !has_more {
-                return Ok(());
+                return Box::pin(self.purge_queues()).await;
             }
         }
+    }
+
+    /// Dequeues the chunks that are neither stored nor referenced, because entries contain hashes.
+    async fn purge_queues(&self) -> Result<(), ChunkError> {
+        for queue in ChunkQueue::CONSUMERS {
+            let mut cursor = Some(None);
+            while let Some(after) = cursor {
+                let page = self.queues.page(*queue, after).await?;
+                cursor = page.next.map(Some);
+                let infos = self.chunks.describe(&page.ids).await?;
+                let referenced = BTreeSet::from_iter(self.referenced(page.ids.clone()).await?);
+                let mut gone = Vec::new();
+                for (id, info) in page.ids.iter().zip(infos) {
+                    gone.extend((info.is_none() && !referenced.contains(id)).then_some(*id));
+                }
+                self.queues.complete(page, gone).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn purge_markers_of(&self, chunks: Vec<ChunkId>) -> Result<(), ChunkError> {
@@ -274,12 +369,13 @@ impl NodeChunks {
         };
         let removed = self.chunks.remove(&[id], grace, self.is_used()).await?;
         if removed > 0 {
-            self.release_listed(listed.iter().map(|chunk| chunk.id).collect())
-                .await?;
+            let ids: Vec<ChunkId> = listed.iter().map(|chunk| chunk.id).collect();
+            self.release_listed(ids.clone()).await?;
             let listed = listed.iter().map(|chunk| chunk.id).chain([id]);
             let references = listed.map(|chunk| (reference_key(chunk, Referrer::Manifest(id)), None));
             self.apply_changes(references.collect()).await?;
             self.on_removed(vec![id]).await?;
+            self.queues.push(ChunkQueue::Garbage, &ids).await?;
         }
         Ok(removed)
     }

@@ -33,6 +33,7 @@ use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, WriteSet};
 
 use crate::partition::lifecycle_changes::mark_changed_objects;
+use crate::chunk_queues::record_if_known;
 use crate::partition::metadata::{put_releases, put_state};
 use crate::partition::outcomes::Outcomes;
 use crate::partition::references::{chunks_with_changed_class, record_releases};
@@ -326,6 +327,9 @@ impl<'a> EntryBuilder<'a> {
         rows.put_names(&overlay.summaries);
         let usage = rows.put_usage(usage);
         record_releases(&mut self.writes, &overlay);
+        for chunk in &self.unpacked {
+            record_if_known(self.rows.store, &mut self.writes, chunk)?;
+        }
         for losing_version in overlay.losing_versions {
             inject_bug!(SkipConflictLog, break);
             let key = ConflictLogKey {

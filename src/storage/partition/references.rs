@@ -10,6 +10,7 @@ use atoll_core::model::records::rows::{Row, chunked_versions, chunks_of, manifes
 use atoll_core::model::records::{Overlay, RecordType, RowId, RowSource as _};
 use atoll_runtime::env::store::{Family, WriteSet};
 
+use crate::chunk_queues::record_change;
 use crate::chunk_references::{PART_MARKER, reference_key};
 use crate::partition::rows::{ReadError, StoredRows};
 
@@ -43,6 +44,9 @@ pub(super) fn update_references(
         set.put(Family::Chunks, &chunks::unexpanded(manifest, row_key), &[]);
     }
     let [before, after] = [before, after].map(|row| row.map(chunks_of).unwrap_or_default());
+    for chunk in before.symmetric_difference(&after) {
+        record_change(set, chunk);
+    }
     for chunk in before.difference(&after) {
         set.delete(Family::References, &ReferenceKey::for_row(chunk, row_key));
         // Restart the grace period. A scan that raced with the creation of this reference may have
@@ -88,6 +92,7 @@ pub(super) fn release(set: &mut WriteSet, id: &RowId, chunks: impl IntoIterator<
         PART_MARKER
     };
     for chunk in chunks {
+        record_change(set, &chunk);
         set.put(
             Family::References,
             &reference_key(chunk, Referrer::Unreferenced),

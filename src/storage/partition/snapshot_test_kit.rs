@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use atoll_core::format::keys::staging::{ChunkKey, Staged};
-use atoll_core::format::keys::{ConflictLogKey, NameKey, ReferenceKey, Referrer, RowKey, raft};
+use atoll_core::format::keys::{ChunkQueue, ConflictLogKey, NameKey, ReferenceKey, Referrer, RowKey, raft};
 use atoll_core::format::raft::{StoredApplied, StoredLogId, StoredVote, encode_applied, encode_vote};
 use atoll_core::format::snapshot::SnapshotId;
 use atoll_core::format::values::decode_row;
@@ -351,6 +351,8 @@ pub(super) fn dump_store(store: &dyn Store) -> Keys {
     let is_marker =
         |key: &[u8]| ReferenceKey::decode(key).is_ok_and(|key| key.referrer == Referrer::Unreferenced);
     all.retain(|(family, key), _| *family != Family::References || !is_marker(key));
+    // The same applies to the queues of changed chunks.
+    all.retain(|(family, key), _| *family != Family::Chunks || ChunkQueue::decode(key).is_none());
     all
 }
 

@@ -380,10 +380,10 @@ async fn chunk_needed_by_another_node_is_not_collected() {
     let now = old.now();
     // The first pass finds that the chunk is unreferenced on this node.
     for _ in 0..3 {
-        assert_eq!(collector.collect_once(now, |_, _| {}).await.unwrap(), 0);
+        assert_eq!(collector.collect_once(now).await.unwrap(), 0);
     }
     set_needed(false);
     chunks.quarantine.expire_all();
-    until(async || collector.collect_once(now, |_, _| {}).await.unwrap() == 1).await;
+    until(async || collector.collect_once(now).await.unwrap() == 1).await;
     cluster.stop().await;
 }

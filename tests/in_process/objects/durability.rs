@@ -2,7 +2,13 @@
 
 use std::time::Duration;
 
+use atoll_cluster::rpc::{Rpc as _, calls};
+use atoll_core::format::{
+    DurabilityRequest, HeldPartitions, SurveyCounts, SurveyRoster, SurveyScope, SurveyStep,
+};
 use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::health::Subject;
+use atoll_core::model::partitions::PartitionSet;
 use atoll_node::NodePorts;
 use serde_json::Value;
 
@@ -291,5 +297,72 @@ async fn decommission_repairs_a_corrupt_last_copy() {
     let us = cluster.node("us-1");
     let version = us.find_object("a").await.unwrap();
     us.read_object("a", &version, 0..50_000).await.unwrap();
+    cluster.stop().await;
+}
+
+/// Runs a survey of changes in a region with one node.
+async fn survey_changes(node: &ClusterNode) -> SurveyCounts {
+    let inventory = &node.services().inventory;
+    let id = inventory.identity.node;
+    let counted = PartitionSet::all(inventory.identity.partitions);
+    let replicas = HeldPartitions {
+        held: counted,
+        current: counted,
+        unexpanded: PartitionSet::default(),
+    };
+    let roster = SurveyRoster {
+        reports: Vec::new(),
+        partitions: [(id, replicas)].into(),
+        members: [id].into(),
+        sources: [id].into(),
+        staying: [id].into(),
+        receivers: [].into(),
+    };
+    let step = SurveyStep {
+        roster,
+        counted,
+        scope: SurveyScope::Changed,
+        check: None,
+        after: None,
+    };
+    let response = inventory.handle(DurabilityRequest::Step(Box::new(step))).await;
+    calls::RunSurveyStep::decode(&response).unwrap().unwrap().0
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survey_of_changes_examines_only_new_and_incomplete_chunks() {
+    let cluster = TestCluster::single_node().start_with_bucket().await;
+    let node = &cluster[0];
+    let examined = async || {
+        let tallies = survey_changes(node).await.findings.tallies;
+        tallies
+            .get(&Subject::Chunks)
+            .map(|tally| (tally.total, tally.lost))
+    };
+    upload(node, "photos").await;
+    assert_eq!(examined().await, Some((1, 0)));
+    assert_eq!(examined().await, None);
+
+    node.disk.chunks.clear();
+    assert_eq!(survey(node).await["durability"]["state"], "lost");
+    for _ in 0..2 {
+        assert_eq!(examined().await, Some((1, 1)));
+    }
+    node.s3("DELETE /photos/a", &[], "").await.expect(204);
+    assert_eq!(examined().await, None);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn divided_survey_finds_a_lost_object() {
+    let cluster = TestCluster::builder().region("us", 4).start_with_bucket().await;
+    upload(&cluster[0], "photos").await;
+    assert_eq!(survey(&cluster[3]).await["durability"]["failure_tolerance"], 2);
+    cluster
+        .nodes()
+        .iter()
+        .for_each(|node| node.disk.chunks.mark_full());
+    cluster.nodes().iter().for_each(|node| node.disk.chunks.clear());
+    assert_eq!(survey(&cluster[3]).await["objects"][0]["state"], "lost");
     cluster.stop().await;
 }

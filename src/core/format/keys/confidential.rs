@@ -4,7 +4,7 @@
 //! Each function returns the offset at which that data starts, or `None` if the key has none. The
 //! functions accept any input, because the bounds of a range need not be valid keys.
 
-use crate::format::keys::{KeyReader, chunks, packs, purge, search};
+use crate::format::keys::{KeyReader, chunk_queues, chunks, packs, purge, search};
 use crate::model::records::rows::Collection;
 
 /// Size of the partition ID that starts a row key.
@@ -44,7 +44,8 @@ pub fn in_search(key: &[u8]) -> Option<usize> {
 #[must_use]
 pub fn in_chunks(key: &[u8]) -> Option<usize> {
     let tags = [chunks::CHUNK_TAG, chunks::UNEXPANDED_TAG, chunks::ACCESS_TAG];
-    tags.contains(key.first()?).then_some(1 + CHUNK_SCOPE_BYTES)
+    let tag = key.first()?;
+    (tags.contains(tag) || chunk_queues::TAGS.contains(tag)).then_some(1 + CHUNK_SCOPE_BYTES)
 }
 
 /// Locates the content hash in a key of the pack catalog.

@@ -1,5 +1,6 @@
 //! Typed storage keys, one module per key family. All key encoding and decoding happens here.
 
+mod chunk_queues;
 pub mod chunks;
 pub mod confidential;
 mod conflict_log;
@@ -23,6 +24,7 @@ mod usage;
 
 use crate::format::codec::DecodeError;
 
+pub use chunk_queues::ChunkQueue;
 pub use conflict_log::ConflictLogKey;
 pub use exposure::{Unconfirmed, decode_witnesses, encode_witnesses, witnesses_key};
 pub use names::{Listing, NameKey};

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 use crate::inject_bug;
 use crate::model::durability::redundancy::{Elsewhere, Redundancy, quantity};
 use crate::model::health::Subject;
 use crate::model::ids::NodeId;
 
 /// The operation that an operator plans.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Intent {
     /// The targets return with their data. Complete data may run without redundancy until then.
     Stop,
@@ -19,7 +21,7 @@ pub enum Intent {
     Retire,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
 enum Hazard {
     #[strum(to_string = "cannot be read now, and may have no other copy")]
     LastCopy,
@@ -34,7 +36,7 @@ enum Hazard {
 }
 
 /// Collects the reasons against an operation.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     intent: Intent,
     /// The nodes whose partition replicas are affected.
@@ -59,6 +61,28 @@ impl Check {
             departing: BTreeSet::new(),
             has_unknown_target: false,
             hazards: BTreeMap::new(),
+        }
+    }
+
+    #[must_use]
+    pub fn intent(&self) -> Intent {
+        self.intent
+    }
+
+    /// Returns a check of the same operation, for another part of the data.
+    #[must_use]
+    pub fn without_hazards(&self) -> Self {
+        Self {
+            hazards: BTreeMap::new(),
+            ..self.clone()
+        }
+    }
+
+    /// Adds the hazards that a check of another part of the data has found.
+    pub(crate) fn merge(&mut self, other: Self) {
+        for (hazard, count) in other.hazards {
+            let total = self.hazards.entry(hazard).or_default();
+            *total = total.saturating_add(count);
         }
     }
 

@@ -82,6 +82,22 @@ impl Tally {
         self.rebuilding > 0 && (self.reduced > 0 || self.at_risk > 0)
     }
 
+    /// Lowers the tolerance to that of some other data, if that data has one.
+    pub fn limit_tolerance(&mut self, other: Option<usize>) {
+        self.tolerance = self.tolerance.into_iter().chain(other).min();
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        self.limit_tolerance(other.tolerance);
+        self.total = self.total.saturating_add(other.total);
+        self.reduced = self.reduced.saturating_add(other.reduced);
+        self.remote = self.remote.saturating_add(other.remote);
+        self.at_risk = self.at_risk.saturating_add(other.at_risk);
+        self.unavailable = self.unavailable.saturating_add(other.unavailable);
+        self.lost = self.lost.saturating_add(other.lost);
+        self.rebuilding = self.rebuilding.saturating_add(other.rebuilding);
+    }
+
     fn add(&mut self, data: &Redundancy) {
         self.total += 1;
         match (data.tolerance(), data.elsewhere) {
@@ -96,8 +112,7 @@ impl Tally {
             (Some(0), Elsewhere::Unknown | Elsewhere::Nowhere) => self.at_risk += 1,
             (Some(_), _) => self.reduced += 1,
         }
-        let tolerance = data.tolerance().unwrap_or(0);
-        self.tolerance = Some(self.tolerance.map_or(tolerance, |lowest| lowest.min(tolerance)));
+        self.limit_tolerance(Some(data.tolerance().unwrap_or(0)));
         inject_bug!(
             SettleBeforeRebuild,
             if data.subject != Subject::Rows {
@@ -121,6 +136,13 @@ impl DurabilityFindings {
         self.tallies.entry(data.subject).or_default().add(data);
         let quorum = data.quorum.as_ref();
         self.has_lost_quorum |= quorum.is_some_and(|quorum| quorum.spare(&BTreeSet::new()).is_none());
+    }
+
+    /// Returns the worst state of object data, if there is any.
+    #[must_use]
+    pub fn chunk_state(&self) -> Option<DurabilityState> {
+        let chunks = self.tallies.iter().filter(|(subject, _)| **subject != Subject::Rows);
+        chunks.map(|(_, tally)| tally.state()).max()
     }
 
     /// Returns the number of chunks that only an unreachable node or region may have.

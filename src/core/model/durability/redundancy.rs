@@ -76,6 +76,12 @@ impl Redundancy {
         self.elsewhere != Elsewhere::ColdStore && self.tolerance() < Some(self.target)
     }
 
+    /// Returns whether all copies exist and are in their final place.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        !self.is_degraded() && !self.is_rebuilding
+    }
+
     /// Returns whether no known copy can supply the data.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {

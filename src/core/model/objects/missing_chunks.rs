@@ -1,8 +1,8 @@
 //! Tracks chunks that a node's rows reference but that are not stored locally, and schedules pulls
 //! for them.
 //!
-//! New missing chunks are reported as rows are applied. A full scan of the references finds the
-//! rest. It runs at startup and whenever rows arrive by another path.
+//! New missing chunks are reported as rows are applied. A scan of the persistent pull queue or of
+//! the reference index finds the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -193,7 +193,13 @@ impl MissingChunks {
         self.chunks.len() - self.failed + limits::CHUNK_PAGE_MAX <= limits::MISSING_CHUNKS_MAX
     }
 
-    /// Starts a scan of all references from the beginning.
+    /// Returns whether a scan has started and is not complete.
+    #[must_use]
+    pub fn is_scanning(&self, now: Tick) -> bool {
+        self.scan.is_some_and(|scan| scan.due <= now)
+    }
+
+    /// Starts a scan from the beginning.
     pub fn start_scan(&mut self) {
         self.scan = Some(Scan::default());
     }

@@ -6,24 +6,27 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::calls::{self, ChunkIdPage};
 use atoll_cluster::rpc::{Rpc, RpcResult, broadcast};
-use atoll_core::format::{HeldPartitions, SurveyResult};
+use atoll_core::format::{SurveyCounts, SurveyResult, SurveyRoster, SurveyScope};
 use atoll_core::inject_bug;
-use atoll_core::model::durability::{Check, DurabilityFindings, Elsewhere, Holders, Redundancy};
+use atoll_core::model::durability::{Check, Elsewhere, Holders, Intent, Redundancy};
 use atoll_core::model::health::Subject;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::objects::{ChunkId, Coding, DiskState, StorageReport};
+use atoll_core::model::objects::{ChunkId, Coding};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::records::RowId;
 use atoll_core::model::{RequestError, limits};
 use atoll_objects::chunks::{ChunkReplicator, ChunkSource};
 use atoll_objects::erasure_coding::{PackInspector, PackedCopy};
-use tokio::time::{sleep, timeout};
+use atoll_runtime::env::ChunkError;
+use tokio::time::{Instant, sleep};
 
+use crate::admin::durability::baseline::{Layout, SurveyHistory};
 use crate::admin::durability::inventory::{Inventory, NAMES_MAX};
 use crate::admin::durability::verifier::DurabilityVerifier;
+use crate::admin::durability::{roster, shares};
 
-/// Time for which a survey waits for a node that is not a member. Such a node is usually stopped.
-const NON_MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time that the nodes get to queue incomplete chunks. A failure makes the next survey full.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of incomplete chunks that are examined again at the end of a survey. Further chunks
 /// indicate a failure rather than uploads in flight.
 const DEFERRED_MAX: usize = 4 * limits::CHUNK_PAGE_MAX;
@@ -31,6 +34,8 @@ const DEFERRED_MAX: usize = 4 * limits::CHUNK_PAGE_MAX;
 const RECHECK_DELAY: Duration = Duration::from_millis(400);
 /// Maximum number of such delays. They end as soon as one passes without progress.
 const RECHECKS_MAX: usize = 8;
+/// Number of failed attempts to divide a survey, after which this node examines all chunks itself.
+const SHARED_ATTEMPTS_MAX: u32 = 3;
 
 /// The reason why a survey was abandoned.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +43,10 @@ pub(super) enum CensusError {
     /// The copies that were counted on the node may be gone.
     #[error("{0} stopped responding during the survey")]
     NodeFailed(NodeId),
+    #[error("{0} could not complete its share of the survey")]
+    ShareFailed(NodeId),
+    #[error(transparent)]
+    Queue(#[from] ChunkError),
     #[error(transparent)]
     Local(#[from] RequestError),
 }
@@ -61,137 +70,120 @@ fn unconfirmed_replicas(nodes: Vec<NodeId>) -> Holders {
     Holders { nodes, needed }
 }
 
-/// The nodes that take part in a survey.
-#[derive(Default)]
-struct Roster {
-    /// The storage of each member, or `None` if it did not respond.
-    reports: Vec<(NodeId, Option<StorageReport>)>,
-    partitions: BTreeMap<NodeId, HeldPartitions>,
-    /// The members that responded.
-    members: BTreeSet<NodeId>,
-    /// `members`, and the removed nodes that still supply chunks.
-    sources: BTreeSet<NodeId>,
-    staying: BTreeSet<NodeId>,
-    /// The responding members that stay and have room for more data.
-    receivers: BTreeSet<NodeId>,
-}
+/// The replicas of the partitions that reference each chunk.
+pub(super) type ExpectedHolders = BTreeMap<ChunkId, BTreeSet<NodeId>>;
 
-impl Roster {
-    async fn load(inventory: &Inventory, excluded: &BTreeSet<NodeId>) -> Self {
-        let reachable = &inventory.reachable();
-        let mut members = reachable.clone();
-        members.extend(inventory.raft.iter().flat_map(|raft| raft.router.region_nodes()));
-        let members = &members;
-        let mut nodes = members.clone();
-        nodes.extend(inventory.health_checker.nodes.ids());
-        let contact = |node: NodeId| async move {
-            if excluded.contains(&node) {
-                None
-            } else if !members.contains(&node) {
-                let storage = timeout(NON_MEMBER_TIMEOUT, inventory.storage(node))
-                    .await
-                    .ok()??;
-                Some((storage, HeldPartitions::default()))
-            } else if reachable.contains(&node) {
-                Some((inventory.storage(node).await?, inventory.partitions(node).await?))
-            } else {
-                None
-            }
-        };
-        let calls = broadcast(nodes, contact);
-        let mut roster = Self {
-            staying: inventory.staying(),
-            ..Self::default()
-        };
-        for (node, response) in calls.all().await {
-            roster.sources.extend(response.is_some().then_some(node));
-            if !members.contains(&node) {
-                continue;
-            }
-            if let Some((storage, partitions)) = &response {
-                roster.members.insert(node);
-                roster.partitions.insert(node, *partitions);
-                let has_room = storage.disks.iter().any(|disk| disk.state == DiskState::Healthy);
-                roster
-                    .receivers
-                    .extend((has_room && roster.staying.contains(&node)).then_some(node));
-            }
-            roster.reports.push((node, response.map(|(storage, _)| storage)));
+/// Returns the chunks for which to query each of `nodes`. Omits the nodes without any.
+fn address(
+    nodes: &BTreeSet<NodeId>,
+    ids: &[ChunkId],
+    expected: Option<&ExpectedHolders>,
+) -> BTreeMap<NodeId, Vec<ChunkId>> {
+    let mut requests = BTreeMap::<NodeId, Vec<ChunkId>>::new();
+    for id in ids {
+        let holders = expected.and_then(|expected| expected.get(id)).unwrap_or(nodes);
+        for node in holders.intersection(nodes) {
+            requests.entry(*node).or_default().push(*id);
         }
-        roster
     }
-
-    fn nodes_where(&self, is_selected: impl Fn(&NodeId, &HeldPartitions) -> bool) -> Vec<NodeId> {
-        let selected = self
-            .partitions
-            .iter()
-            .filter(|(node, held)| is_selected(node, held));
-        selected.map(|(node, _)| *node).collect()
-    }
-
-    /// Returns the nodes whose rows determine the chunks in use. An outdated replica can reference
-    /// deleted objects, so it is included only if a partition has no better replica.
-    fn referrers(&self) -> BTreeSet<NodeId> {
-        let up_to_date = self.partitions.values().filter(|node| node.held == node.current);
-        let covered = up_to_date.flat_map(|node| node.current.iter()).collect();
-        let selected = self
-            .nodes_where(|_, node| node.held == node.current || !node.held.difference(&covered).is_empty());
-        selected.into_iter().collect()
-    }
+    requests
 }
 
-/// A survey in progress.
+/// The failures of the earlier attempts at a survey.
+#[derive(Default)]
+pub(super) struct Attempts {
+    pub(super) excluded: BTreeSet<NodeId>,
+    pub(super) failed_shares: u32,
+}
+
+/// A survey, or one step of a survey, in progress.
 pub(super) struct Census<'a> {
-    inventory: &'a Inventory,
+    pub(super) inventory: &'a Inventory,
     replicator: &'a ChunkReplicator,
-    roster: Roster,
+    pub(super) roster: SurveyRoster,
     /// The region's replication factor.
-    factor: usize,
+    pub(super) factor: usize,
     /// Nodes of other regions that have failed to respond.
     unresponsive: BTreeSet<NodeId>,
-    findings: DurabilityFindings,
-    check: Option<Check>,
-    lost: Vec<ChunkId>,
-    unavailable: Vec<ChunkId>,
+    /// The incomplete chunks that await their second examination.
+    deferred: Vec<(ChunkId, Redundancy)>,
+    pub(super) counts: SurveyCounts,
 }
 
 impl<'a> Census<'a> {
-    /// Surveys the region without the `excluded` nodes. Also returns the reasons against `check`.
-    pub(super) async fn run(
-        inventory: &'a Inventory,
-        replicator: &'a ChunkReplicator,
-        excluded: &BTreeSet<NodeId>,
-        mut check: Option<Check>,
-    ) -> Result<(SurveyResult, Vec<String>), CensusError> {
-        let roster = Roster::load(inventory, excluded).await;
-        if let Some(check) = &mut check {
-            check.set_nodes(&roster.members, &roster.sources - &roster.staying);
-        }
+    pub(super) fn new(inventory: &'a Inventory, roster: SurveyRoster, check: Option<Check>) -> Self {
         let config = &inventory.pack_region.config;
-        let mut census = Self {
+        Self {
             inventory,
-            replicator,
+            replicator: &inventory.chunk_replicator,
             roster,
             factor: config.replication_factor().get().min(config.nodes().len()),
             unresponsive: BTreeSet::new(),
-            findings: DurabilityFindings::default(),
-            check,
-            lost: Vec::new(),
-            unavailable: Vec::new(),
-        };
+            deferred: Vec::new(),
+            counts: SurveyCounts {
+                check,
+                ..SurveyCounts::default()
+            },
+        }
+    }
+
+    /// Surveys the region. Also returns the reasons against `check`.
+    pub(super) async fn run(
+        inventory: &'a Inventory,
+        attempts: &Attempts,
+        mut check: Option<Check>,
+        history: &mut SurveyHistory,
+    ) -> Result<(SurveyResult, Vec<String>), CensusError> {
+        let started_at = Instant::now();
+        let roster = roster::load(inventory, &attempts.excluded).await;
+        if let Some(check) = &mut check {
+            check.set_nodes(&roster.members, &roster.sources - &roster.staying);
+            history.invalidate();
+        }
+        let layout = Layout::new(inventory, &roster);
+        let mut census = Self::new(inventory, roster, check);
         census.count_partitions().await;
-        Box::pin(census.count_chunks()).await?;
+        let can_share =
+            attempts.failed_shares < SHARED_ATTEMPTS_MAX && !census.counts.findings.has_lost_quorum;
+        let shares = shares::assign(inventory, &census.roster).filter(|_| can_share);
+        let changes = Box::pin(history.survey_changes(&census, &layout, shares.as_ref())).await;
+        if let Some(counts) = changes {
+            census.counts.merge(counts);
+        } else {
+            if let Some(shares) = shares.filter(|_| census.benefits_from_shares()) {
+                let counts = Box::pin(shares::collect(&census, shares, SurveyScope::All)).await?;
+                census.counts.merge(counts);
+            } else {
+                Box::pin(census.count_chunks()).await?;
+            }
+            history.on_full_survey(started_at, layout, &census.counts);
+        }
         census.limit_to_scheme();
-        let lost = census.name(&census.lost).await;
-        let unavailable = &census.name(&census.unavailable).await - &lost;
+        let lost = census.name(&census.counts.lost).await;
+        let unavailable = &census.name(&census.counts.unavailable).await - &lost;
         let result = SurveyResult {
-            findings: census.findings,
+            findings: census.counts.findings,
             nodes: census.roster.members,
             staying: census.roster.staying,
             lost,
             unavailable,
         };
-        Ok((result, census.check.iter().flat_map(Check::reasons).collect()))
+        Ok((
+            result,
+            census.counts.check.iter().flat_map(Check::reasons).collect(),
+        ))
+    }
+
+    /// Returns whether the region has more chunks than one node, and the survey reads few copies.
+    /// The chunks of a pack belong to many shares, each of which would read the pack again.
+    fn benefits_from_shares(&self) -> bool {
+        let members = self.roster.members.len();
+        let reads_copies = match self.counts.check.as_ref().map(Check::intent) {
+            Some(Intent::Destroy) => true,
+            Some(Intent::Retire) => members < self.roster.reports.len(),
+            Some(Intent::Stop) | None => false,
+        };
+        members > self.factor && !reads_copies
     }
 
     /// Limits the tolerance of object data to the parity of an explicit scheme. The region can
@@ -202,7 +194,7 @@ impl<'a> Census<'a> {
             return;
         };
         let parity = usize::from(scheme.parity);
-        for (subject, tally) in &mut self.findings.tallies {
+        for (subject, tally) in &mut self.counts.findings.tallies {
             if *subject != Subject::Rows {
                 tally.tolerance = tally.tolerance.map(|tolerance| tolerance.min(parity));
             }
@@ -210,8 +202,9 @@ impl<'a> Census<'a> {
     }
 
     fn count(&mut self, data: &Redundancy) {
-        self.findings.add(data);
-        if let Some(check) = &mut self.check {
+        self.counts.findings.add(data);
+        self.counts.record_tolerance(data);
+        if let Some(check) = &mut self.counts.check {
             check.add(data);
         }
     }
@@ -252,13 +245,13 @@ impl<'a> Census<'a> {
                 is_rebuilding,
             };
             // A check evaluates the lost quorum separately.
-            if let Some(check) = &mut self.check {
+            if let Some(check) = &mut self.counts.check {
                 check.add(&data);
             }
             if let Some(unconfirmed) = unconfirmed {
                 data.forms = vec![unconfirmed];
             }
-            self.findings.add(&data);
+            self.counts.findings.add(&data);
         }
     }
 
@@ -276,36 +269,50 @@ impl<'a> Census<'a> {
         (current.len() < needed).then_some(Holders { nodes, needed })
     }
 
-    fn pack_inspector(&self) -> PackInspector<'a> {
+    pub(super) fn pack_inspector(&self) -> PackInspector<'a> {
         let packs = &self.inventory.packs;
         PackInspector::new(packs, packs.region.layout(&self.roster.reports))
     }
 
+    /// Examines all chunks of the region from this node.
     async fn count_chunks(&mut self) -> Result<(), CensusError> {
         let mut packs = self.pack_inspector();
         let mut verifier = DurabilityVerifier::default();
-        let mut deferred = Vec::new();
         let mut after = None;
         loop {
             let (ids, next) = self.next_page(after).await?;
             for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
-                let examined = self.examine(page.to_vec(), &mut packs).await?;
-                if let Some(check) = &mut self.check {
-                    verifier.verify(self.inventory, check, &examined).await?;
-                }
-                let incomplete = self.count_complete(examined);
-                if deferred.len() < DEFERRED_MAX {
-                    deferred.extend(incomplete);
-                } else {
-                    let confirmed = self.recheck(&incomplete).await?;
-                    self.count_incomplete(confirmed).await;
-                }
+                let examined = self.examine(page.to_vec(), None, &mut packs).await?;
+                self.count_page(examined, &mut verifier).await?;
             }
             after = next;
             if after.is_none() {
-                break;
+                return self.count_deferred().await;
             }
         }
+    }
+
+    /// Counts examined chunks. Some incomplete chunks are left for [`Self::count_deferred`].
+    pub(super) async fn count_page(
+        &mut self,
+        examined: Vec<(ChunkId, Redundancy)>,
+        verifier: &mut DurabilityVerifier,
+    ) -> Result<(), CensusError> {
+        if let Some(check) = &mut self.counts.check {
+            verifier.verify(self.inventory, check, &examined).await?;
+        }
+        let incomplete = self.count_complete(examined);
+        if self.deferred.len() < DEFERRED_MAX {
+            self.deferred.extend(incomplete);
+        } else {
+            let confirmed = self.recheck(&incomplete).await?;
+            self.count_incomplete(confirmed).await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn count_deferred(&mut self) -> Result<(), CensusError> {
+        let mut deferred = std::mem::take(&mut self.deferred);
         for _ in 0..RECHECKS_MAX {
             if deferred.iter().any(|(_, data)| data.is_rebuilding) {
                 sleep(RECHECK_DELAY).await;
@@ -332,50 +339,66 @@ impl<'a> Census<'a> {
         Ok((merged.into_iter().collect(), end))
     }
 
-    /// Returns the union of the chunks with which `nodes` respond to a request.
+    /// Returns the union of the chunks with which the nodes respond to their requests.
     async fn union<R: Rpc<Response = RpcResult<Vec<ChunkId>>>>(
         &self,
-        nodes: &BTreeSet<NodeId>,
         rpc: fn(Vec<ChunkId>) -> R,
-        ids: Vec<ChunkId>,
+        requests: BTreeMap<NodeId, Vec<ChunkId>>,
     ) -> Result<BTreeSet<ChunkId>, CensusError> {
-        let responses = query(nodes, |node| self.inventory.call(node, rpc(ids.clone()))).await?;
+        let nodes: BTreeSet<NodeId> = requests.keys().copied().collect();
+        let responses = query(&nodes, |node| {
+            self.inventory.call(node, rpc(requests[&node].clone()))
+        })
+        .await?;
         Ok(responses.into_iter().flat_map(|(_, ids)| ids).collect())
     }
 
-    /// Finds the copies of one page of chunks in this region.
-    async fn examine(
+    /// Finds the copies of one page of chunks, on the `expected` nodes or in the whole region.
+    pub(super) async fn examine(
         &self,
         ids: Vec<ChunkId>,
+        expected: Option<&ExpectedHolders>,
         packs: &mut PackInspector<'_>,
     ) -> Result<Vec<(ChunkId, Redundancy)>, CensusError> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
         let packed = packs.inspect(&ids).await?;
-        let unpacked = ids
+        let unpacked: Vec<ChunkId> = ids
             .iter()
             .zip(&packed)
-            .filter(|(_, pack)| !pack.as_ref().is_some_and(|pack| pack.is_active));
-        let unpacked_ids = unpacked.map(|(id, _)| *id).collect();
+            .filter(|(_, pack)| !pack.as_ref().is_some_and(|pack| pack.is_active))
+            .map(|(id, _)| *id)
+            .collect();
         let wanted = self
-            .union(&self.roster.receivers, calls::FindMissing, unpacked_ids)
+            .union(
+                calls::FindMissing,
+                address(&self.roster.receivers, &unpacked, expected),
+            )
             .await?;
-        let has = |node| self.inventory.call(node, calls::HasChunks(ids.clone()));
-        let stored = query(&self.roster.sources, has).await?;
-        let examined = ids
-            .into_iter()
-            .zip(packed)
-            .enumerate()
-            .map(|(index, (id, pack))| {
-                let holders = stored.iter().filter(|(_, has)| has.get(index) == Some(&true));
-                let mut data = self.combine(holders.map(|(node, _)| *node).collect(), pack);
-                data.is_rebuilding |= wanted.contains(&id);
-                (id, data)
-            });
+        let requests = address(&self.roster.sources, &ids, expected);
+        let nodes: BTreeSet<NodeId> = requests.keys().copied().collect();
+        let has = |node: NodeId| {
+            self.inventory
+                .call(node, calls::HasChunks(requests[&node].clone()))
+        };
+        let mut holders = BTreeMap::<ChunkId, Vec<NodeId>>::new();
+        for (node, presence) in query(&nodes, has).await? {
+            for (id, is_present) in requests[&node].iter().zip(presence) {
+                holders.entry(*id).or_default().extend(is_present.then_some(node));
+            }
+        }
+        let examined = ids.into_iter().zip(packed).map(|(id, pack)| {
+            let mut data = self.combine(holders.remove(&id).unwrap_or_default(), pack);
+            data.is_rebuilding |= wanted.contains(&id);
+            (id, data)
+        });
         Ok(examined.collect())
     }
 
     /// Combines the replicas of a chunk with its pack.
     fn combine(&self, holders: Vec<NodeId>, pack: Option<PackedCopy>) -> Redundancy {
-        let Roster {
+        let SurveyRoster {
             staying,
             receivers,
             members,
@@ -399,7 +422,7 @@ impl<'a> Census<'a> {
         }
         data.forms.push(Holders::replicas(holders));
         if data.elsewhere == Elsewhere::Nowhere
-            && (members.len() < reports.len() || self.findings.has_lost_quorum)
+            && (members.len() < reports.len() || self.counts.findings.has_lost_quorum)
         {
             data.elsewhere = Elsewhere::Unknown;
         }
@@ -408,7 +431,7 @@ impl<'a> Census<'a> {
 
     /// Counts the chunks that have all their copies, and returns the other chunks.
     fn count_complete(&mut self, mut chunks: Vec<(ChunkId, Redundancy)>) -> Vec<(ChunkId, Redundancy)> {
-        for (_, data) in chunks.extract_if(.., |(_, data)| !data.is_degraded() && !data.is_rebuilding) {
+        for (_, data) in chunks.extract_if(.., |(_, data)| data.is_complete()) {
             self.count(&data);
         }
         chunks
@@ -422,13 +445,18 @@ impl<'a> Census<'a> {
     ) -> Result<Vec<(ChunkId, Redundancy)>, CensusError> {
         let mut incomplete = Vec::new();
         for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
-            if !self.findings.has_lost_quorum {
+            if !self.counts.findings.has_lost_quorum {
                 self.inventory.catch_up(SYSTEM_PARTITION).await;
             }
             let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
-            let mut examined = self.examine(ids.clone(), &mut self.pack_inspector()).await?;
+            let mut examined = self
+                .examine(ids.clone(), None, &mut self.pack_inspector())
+                .await?;
             let referenced = self
-                .union(&self.roster.referrers(), calls::FindReferenced, ids)
+                .union(
+                    calls::FindReferenced,
+                    address(&self.roster.referrers(), &ids, None),
+                )
                 .await?;
             examined.retain(|(id, _)| referenced.contains(id));
             incomplete.extend(self.count_complete(examined));
@@ -439,18 +467,29 @@ impl<'a> Census<'a> {
     async fn count_incomplete(&mut self, mut chunks: Vec<(ChunkId, Redundancy)>) {
         for page in chunks.chunks_mut(limits::CHUNK_PAGE_MAX) {
             self.search_other_regions(page).await;
+            let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
+            self.counts.has_unqueued = self.counts.has_unqueued || !self.queue_incomplete(&ids).await;
         }
         for (id, data) in chunks {
             self.count(&data);
             let examples = if data.elsewhere == Elsewhere::Nowhere {
-                &mut self.lost
+                &mut self.counts.lost
             } else {
-                &mut self.unavailable
+                &mut self.counts.unavailable
             };
             if data.is_unreadable() && examples.len() < limits::CHUNK_PAGE_MAX {
                 examples.push(id);
             }
         }
+    }
+
+    /// Makes later surveys of changes examine `ids`. Returns whether all members have queued them.
+    async fn queue_incomplete(&self, ids: &[ChunkId]) -> bool {
+        let queue = |node| {
+            self.inventory
+                .call_within(node, calls::QueueIncomplete(ids.to_vec()), QUEUE_TIMEOUT)
+        };
+        query(&self.roster.members, queue).await.is_ok()
     }
 
     /// Looks up the chunks that may be lost, or may still be arriving from another region.

@@ -9,6 +9,7 @@ use atoll_cluster::health::{Conditions, DurabilityCache, HealthChecker};
 use atoll_cluster::rpc::calls::{self, ChunkIdPage, VerifyStored};
 use atoll_cluster::rpc::{Rpc, RpcResult};
 use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_core::format::keys::ChunkQueue;
 use atoll_core::format::{DurabilityRequest, HeldPartitions, NodeDurabilityReport, PeerRequest};
 use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::{NodeId, PartitionId};
@@ -16,17 +17,18 @@ use atoll_core::model::objects::{ChunkId, StorageReport};
 use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::records::RowId;
 use atoll_core::model::{RequestError, limits};
-use atoll_objects::chunks::LocalChunks;
+use atoll_objects::chunks::{ChunkReplicator, LocalChunks};
 use atoll_objects::erasure_coding::{PackReader, PackRegion};
 use atoll_replication::multiraft::{CallKind, RaftHandles};
-use atoll_runtime::env::ShardError;
 use atoll_runtime::env::store::{Store, StoreError};
+use atoll_runtime::env::{ChunkError, ShardError};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::{Database, NodeChunks, needed_after, rows_needing};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
+use crate::admin::durability::shares;
 use crate::admin::encryption::{EncryptionAdmin, RewrapMode};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
@@ -51,6 +53,7 @@ pub struct Inventory {
     /// `None` in a single-node region.
     pub raft: Option<RaftHandles>,
     pub local_chunks: Arc<LocalChunks>,
+    pub chunk_replicator: Arc<ChunkReplicator>,
     /// `None` if the node does not encrypt its data.
     pub encryption: Option<Arc<dyn EncryptionAdmin>>,
 }
@@ -71,6 +74,13 @@ impl Inventory {
                 let rows = self.read(move |store| rows_needing(store, &ids, NAMES_MAX)).await;
                 calls::FindReferrers::respond(&rows)
             }
+            DurabilityRequest::Step(step) => calls::RunSurveyStep::respond(&shares::serve(self, *step).await),
+            DurabilityRequest::QueueIncomplete(ids) => {
+                let queued = self.queue_incomplete(ids).await;
+                calls::QueueIncomplete::respond(
+                    &queued.map_err(|error| RequestError::unavailable(error.to_string())),
+                )
+            }
             DurabilityRequest::VerifyChunk(id) => {
                 let chunks = &self.chunks;
                 let has_failed = chunks.stored().get(id).await.is_err();
@@ -88,7 +98,12 @@ impl Inventory {
         }
     }
 
-    async fn read<T: Send + 'static>(
+    async fn queue_incomplete(&self, ids: Vec<ChunkId>) -> Result<(), ChunkError> {
+        let ids = self.chunks.referenced(ids).await?;
+        self.chunks.queues.push(ChunkQueue::Census, &ids).await
+    }
+
+    pub(super) async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> RpcResult<T> {
@@ -139,6 +154,10 @@ impl Inventory {
                 }
             }
         }
+        partitions.unexpanded = match timeout(CATCH_UP_TIMEOUT, self.chunks.missing_manifests()).await {
+            Ok(Ok(missing)) => missing.partitions,
+            _ => partitions.held,
+        };
         partitions
     }
 
@@ -181,21 +200,31 @@ impl Inventory {
 
     /// Returns `None` if the node does not respond, or responds with an error.
     pub(super) async fn call<T, R: Rpc<Response = RpcResult<T>>>(&self, node: NodeId, rpc: R) -> Option<T> {
+        self.call_within(node, rpc, TIMEOUT).await
+    }
+
+    /// Like [`Self::call`], with another timeout.
+    pub(super) async fn call_within<T, R: Rpc<Response = RpcResult<T>>>(
+        &self,
+        node: NodeId,
+        rpc: R,
+        limit: Duration,
+    ) -> Option<T> {
         let request: PeerRequest = rpc.into_message().into();
-        let response = timeout(TIMEOUT, Box::pin(self.deliver(node, request)))
+        let response = timeout(limit, Box::pin(self.deliver(node, request, limit)))
             .await
             .ok()??;
         R::decode(&response).ok()?.ok()
     }
 
     /// Passes a request to a local handler or to another node, and returns the encoded response.
-    async fn deliver(&self, node: NodeId, request: PeerRequest) -> Option<Bytes> {
+    async fn deliver(&self, node: NodeId, request: PeerRequest, limit: Duration) -> Option<Bytes> {
         match request {
             PeerRequest::Durability(_) if !self.is_supported_by(node) => None,
             _ if node != self.identity.node => {
                 let router = &self.raft.as_ref()?.router;
                 router
-                    .send_request(node, CallKind::AnyReplica, request.encode(), TIMEOUT)
+                    .send_request(node, CallKind::AnyReplica, request.encode(), limit)
                     .await
                     .ok()
             }
@@ -244,6 +273,7 @@ impl Inventory {
         Some(HeldPartitions {
             held: survey.complete,
             current: survey.complete,
+            unexpanded: PartitionSet::default(),
         })
     }
 

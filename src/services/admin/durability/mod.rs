@@ -3,12 +3,17 @@
 //!
 //! - `inventory` sends and serves the queries for the contents of one node.
 //! - `census` performs one survey, and `surveyor` runs surveys for all engines of the node.
+//! - `roster` selects the nodes of a survey, and `shares` divides the work among them.
+//! - `baseline` limits periodic surveys to the chunks that have changed.
 //! - `verifier` reads the copies on which a destructive operation relies.
 //! - `monitor` keeps the result current for health reports.
 
+mod baseline;
 mod census;
 mod inventory;
 mod monitor;
+mod roster;
+mod shares;
 mod surveyor;
 mod verifier;
 

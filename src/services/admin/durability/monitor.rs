@@ -22,6 +22,7 @@ use atoll_runtime::supervision::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::admin::durability::baseline::SurveyHistory;
 use crate::admin::durability::surveyor::{DurabilitySurveyor, REFRESH_CHUNKS_MAX};
 
 /// Interval at which nodes exchange their reports, and between surveys while copies are missing.
@@ -34,7 +35,7 @@ const IDLE_THROTTLE: Throttle = Throttle::new(19);
 const REPAIR_THROTTLE: Throttle = Throttle::new(2);
 /// Bound on the error with which nodes date each other's losses and surveys. A survey that follows a
 /// loss more closely is repeated, because the nodes may disagree on the order.
-const DATING_ERROR_MAX: Duration = Duration::from_secs(1);
+pub(super) const DATING_ERROR_MAX: Duration = Duration::from_secs(1);
 /// Difference in uptime below which two nodes count as started together.
 const START_WINDOW: Duration = Duration::from_secs(10);
 /// Number of nodes whose reports are fetched in every exchange, to spread surveys. A survey reaches
@@ -64,6 +65,9 @@ pub(crate) struct DurabilityMonitor {
     idle_due: Instant,
     /// Time of the next survey if copies are missing.
     repair_due: Instant,
+    history: SurveyHistory,
+    /// The worst state of object data in this node's last survey.
+    state: Option<DurabilityState>,
 }
 
 impl DurabilityMonitor {
@@ -79,6 +83,8 @@ impl DurabilityMonitor {
                 pause_max: IDLE_INTERVAL,
                 idle_due: Instant::now(),
                 repair_due: Instant::now(),
+                history: SurveyHistory::default(),
+                state: None,
             },
         );
     }
@@ -221,13 +227,21 @@ impl Worker for DurabilityMonitor {
         let members = [inventory.reachable(), inventory.staying()];
         let disk_problems = self.current_disk_problems();
         let has_changed = members != self.surveyed || disk_problems != self.disk_problems;
-        if responding.first() == Some(&inventory.identity.node)
-            && (has_changed || self.is_due(shortest_uptime))
-        {
+        let is_first = responding.first() == Some(&inventory.identity.node);
+        // Another survey may have found a problem, and failed to queue the affected chunks.
+        let latest_state = inventory
+            .cache()
+            .survey()
+            .and_then(|survey| survey.result.findings.chunk_state());
+        if has_changed || !is_first || latest_state > self.state {
+            self.history.invalidate();
+        }
+        if is_first && (has_changed || self.is_due(shortest_uptime)) {
             let started = Instant::now();
+            let mut history = std::mem::take(&mut self.history);
             let (result, _) = tokio::select! {
                 biased;
-                surveyed = self.surveyor.survey(None) => surveyed.map_err(external)?,
+                surveyed = self.surveyor.survey_with(None, &mut history) => surveyed.map_err(external)?,
                 never = Box::pin(self.keep_exchanging()) => match never {},
             };
             // The survey of a small region is slow only if it waits, which needs no throttling.
@@ -235,6 +249,8 @@ impl Worker for DurabilityMonitor {
             if total <= REFRESH_CHUNKS_MAX {
                 self.pause_max = IDLE_INTERVAL;
             }
+            self.history = history;
+            self.state = result.findings.chunk_state();
             self.surveyed = members;
             self.disk_problems = disk_problems;
             let idle_pause = IDLE_THROTTLE

@@ -21,7 +21,6 @@ use atoll_core::model::health::{Condition, Subject};
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::objects::DiskState;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
-use atoll_objects::chunks::ChunkReplicator;
 use atoll_objects::erasure_coding::PackRegion;
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::FutureExt as _;
@@ -29,7 +28,8 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin::departure_survey::DepartureSurvey;
-use crate::admin::durability::census::{Census, CensusError};
+use crate::admin::durability::baseline::SurveyHistory;
+use crate::admin::durability::census::{Attempts, Census, CensusError};
 use crate::admin::durability::inventory::Inventory;
 
 /// Time for which a status request waits for a new survey before it returns the previous result.
@@ -53,7 +53,6 @@ pub struct DurabilitySurveyor {
     pub pack_region: Arc<PackRegion>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub inventory: Arc<Inventory>,
-    pub chunk_replicator: Arc<ChunkReplicator>,
     pub departure_survey: Arc<DepartureSurvey>,
     /// Empty in a placement engine.
     pub(crate) surveyors: Arc<Counterparts<DurabilitySurveyor>>,
@@ -62,8 +61,26 @@ pub struct DurabilitySurveyor {
 impl DurabilitySurveyor {
     /// Surveys this engine and publishes the result. Starts over whenever a node fails.
     pub fn survey(&self, check: Option<Check>) -> BoxFuture<'_, Surveyed> {
+Box::pin(async move {
+let mut history = SurveyHistory::default();
+let (result, reasons) = self.survey_with(check, &mut history).await?;
+// A survey of changes may have overtaken this survey without examining its findings.
+let latest = self.inventory.cache().survey();
+if latest.is_some_and(|latest| latest.result.findings.chunk_state() < result.findings.chunk_state()) {
+self.survey_with(None, &mut history).await?;
+}
+Ok((result, reasons))
+})
+}
+
+    /// Like [`Self::survey`], but examines only the changed chunks if `history` covers the rest.
+    pub(super) fn survey_with<'a>(
+        &'a self,
+        check: Option<Check>,
+        history: &'a mut SurveyHistory,
+    ) -> BoxFuture<'a, Surveyed> {
         let survey = async move {
-            let mut excluded = BTreeSet::new();
+            let mut attempts = Attempts::default();
             let mut restarts = 0;
             loop {
                 if let Some(reason) = self.groups.expelled() {
@@ -73,7 +90,7 @@ impl DurabilitySurveyor {
                 let conditions = &self.inventory.conditions;
                 conditions.losses.poll_local();
                 let started_at = Instant::now();
-                match Census::run(&self.inventory, &self.chunk_replicator, &excluded, check.clone()).await {
+                match Census::run(&self.inventory, &attempts, check.clone(), history).await {
                     Ok((result, mut reasons)) => {
                         let result = Arc::new(result);
                         self.publish(DatedSurvey {
@@ -101,9 +118,15 @@ impl DurabilitySurveyor {
                         }
                         return Ok((result, reasons));
                     }
-                    Err(CensusError::NodeFailed(node)) => excluded.insert(node),
+                    Err(CensusError::NodeFailed(node)) => {
+                        attempts.excluded.insert(node);
+                    }
+                    Err(CensusError::ShareFailed(_)) => attempts.failed_shares += 1,
+                    Err(CensusError::Queue(error)) => {
+                        return Err(RequestError::unavailable(error.to_string()));
+                    }
                     Err(CensusError::Local(error)) => return Err(error),
-                };
+                }
             }
         };
         survey.boxed()

@@ -1,0 +1,165 @@
+//! Decides when a survey of the changed chunks can replace a full survey (decision 0149).
+//!
+//! A chunk that is not queued was complete after its last change. The chunk is still complete
+//! unless a node has lost a copy, has restarted, or has taken over or given up a partition.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use atoll_cluster::rpc::broadcast;
+use atoll_core::format::{SurveyCounts, SurveyRoster, SurveyScope};
+use atoll_core::model::health::Subject;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::partitions::PartitionSet;
+use tokio::time::Instant;
+
+use crate::admin::durability::census::Census;
+use crate::admin::durability::inventory::Inventory;
+use crate::admin::durability::monitor::DATING_ERROR_MAX;
+use crate::admin::durability::shares::{self, Shares};
+
+/// Interval between full surveys for each chunk on a node, so that their average cost is constant.
+const INTERVAL_PER_CHUNK_MS: u64 = 50;
+/// Maximum interval between full surveys, reached at 48 million chunks per node.
+const INTERVAL_MAX: Duration = Duration::from_secs(28 * 24 * 3600);
+/// Interval at which the queues are emptied in a region so small that all its surveys are full.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The nodes that hold or should hold the region's data.
+#[derive(PartialEq, Eq)]
+pub(super) struct Layout {
+    nodes: [BTreeSet<NodeId>; 4],
+    held: Vec<PartitionSet>,
+    planned: Vec<BTreeSet<NodeId>>,
+}
+
+impl Layout {
+    pub(super) fn new(inventory: &Inventory, roster: &SurveyRoster) -> Self {
+        let holders = |id| BTreeSet::from_iter(inventory.chunk_replicator.chunk_holders(id));
+        Self {
+            nodes: [
+                &roster.members,
+                &roster.sources,
+                &roster.staying,
+                &roster.receivers,
+            ]
+            .map(BTreeSet::clone),
+            held: roster.partitions.values().map(|replicas| replicas.held).collect(),
+            planned: inventory.identity.partitions.ids().map(holders).collect(),
+        }
+    }
+}
+
+/// The evidence about the chunks that are not queued.
+struct Baseline {
+    /// Start of the full survey.
+    started_at: Instant,
+    layout: Layout,
+    totals: BTreeMap<Subject, u64>,
+    /// The tolerances of complete chunks, and the number of dequeued chunks.
+    counts: SurveyCounts,
+}
+
+impl Baseline {
+    /// Returns whether a full survey is due as a scrub, or because the totals are outdated.
+    fn is_expired(&self, census: &Census<'_>) -> bool {
+        let replicas = self
+            .totals
+            .values()
+            .sum::<u64>()
+            .saturating_mul(census.factor as u64);
+        let per_node = replicas / census.roster.members.len().max(1) as u64;
+        let interval = Duration::from_millis(per_node.saturating_mul(INTERVAL_PER_CHUNK_MS));
+        self.started_at.elapsed() >= interval.min(INTERVAL_MAX) || self.counts.dequeued > replicas / 2
+    }
+
+    fn precedes_loss(&self, inventory: &Inventory) -> bool {
+        let start = self.started_at.checked_sub(DATING_ERROR_MAX);
+        start.is_none_or(|start| !inventory.health_checker.losses_since(start).is_empty())
+    }
+
+    /// Adds the unchanged chunks to the counts of a survey of changes.
+    fn extend(&mut self, changes: &mut SurveyCounts) {
+        self.counts.merge(SurveyCounts {
+            tolerances: changes.tolerances.clone(),
+            dequeued: changes.dequeued,
+            ..SurveyCounts::default()
+        });
+        let tallies = &mut changes.findings.tallies;
+        for (subject, total) in &self.totals {
+            let tally = tallies.entry(*subject).or_default();
+            tally.total = tally.total.max(*total);
+        }
+        for (subject, tolerance) in &self.counts.tolerances {
+            tallies
+                .entry(*subject)
+                .or_default()
+                .limit_tolerance(Some(*tolerance));
+        }
+    }
+}
+
+/// The state that consecutive surveys of one node share. A survey without a history is full.
+#[derive(Default)]
+pub(super) struct SurveyHistory {
+    baseline: Option<Baseline>,
+    drained_at: Option<Instant>,
+}
+
+impl SurveyHistory {
+    /// Forces a full survey.
+    pub(super) fn invalidate(&mut self) {
+        self.baseline = None;
+    }
+
+    pub(super) fn on_full_survey(&mut self, started_at: Instant, layout: Layout, counts: &SurveyCounts) {
+        let tallies = counts.findings.tallies.iter();
+        let chunks = tallies.filter(|(subject, _)| **subject != Subject::Rows);
+        self.baseline = (!counts.has_unqueued).then(|| Baseline {
+            started_at,
+            layout,
+            totals: chunks.map(|(subject, tally)| (*subject, tally.total)).collect(),
+            counts: SurveyCounts {
+                tolerances: counts.tolerances.clone(),
+                ..SurveyCounts::default()
+            },
+        });
+    }
+
+    /// Surveys the queued chunks, and returns the counts for all chunks. Returns `None` if a full
+    /// survey is required.
+    pub(super) async fn survey_changes(
+        &mut self,
+        census: &Census<'_>,
+        layout: &Layout,
+        shares: Option<&Shares>,
+    ) -> Option<SurveyCounts> {
+        let inventory = census.inventory;
+        // A failed survey has dequeued chunks whose tolerance is unknown, and leaves no baseline.
+        let mut baseline = self.baseline.take()?;
+        if baseline.layout != *layout || baseline.precedes_loss(inventory) {
+            return None;
+        }
+        let is_drained = self.drained_at.get_or_insert_with(Instant::now).elapsed() < DRAIN_INTERVAL;
+        if is_drained && baseline.is_expired(census) {
+            return None;
+        }
+        let mut counts = shares::collect(census, shares?.clone(), SurveyScope::Changed)
+            .await
+            .ok()?;
+        self.drained_at = Some(Instant::now());
+        baseline.extend(&mut counts);
+        // The result is dated at this survey's start, so no earlier loss may remain unreported.
+        let reports = broadcast(census.roster.members.clone(), |node| inventory.report(node));
+        let has_all_reports = reports.responses().await.iter().all(Option::is_some);
+        if !has_all_reports
+            || counts.has_unqueued
+            || baseline.precedes_loss(inventory)
+            || baseline.is_expired(census)
+        {
+            return None;
+        }
+        self.baseline = Some(baseline);
+        Some(counts)
+    }
+}

@@ -1,0 +1,216 @@
+//! Divides a survey among the region's nodes (decision 0149). Each node examines the chunks that its
+//! own rows reference, and returns totals. The steps keep no state between requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use atoll_cluster::rpc::{RpcResult, broadcast, calls};
+use atoll_core::format::keys::ChunkQueue;
+use atoll_core::format::{SurveyCounts, SurveyRoster, SurveyScope, SurveyStep};
+use atoll_core::model::RequestError;
+use atoll_core::model::durability::{Check, Redundancy};
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::objects::ChunkId;
+use atoll_core::model::partitions::PartitionSet;
+use atoll_runtime::env::store::Store;
+use atoll_storage::{QueuePage, needed_after, partitions_needing};
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::admin::durability::census::{Census, CensusError, ExpectedHolders};
+use crate::admin::durability::inventory::Inventory;
+use crate::admin::durability::verifier::DurabilityVerifier;
+
+/// Time after which a step starts no further page.
+const STEP_TIME: Duration = Duration::from_secs(5);
+/// Timeout of a step. Includes the rechecks of incomplete chunks, and queries to other regions.
+const STEP_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The partitions whose chunks each member counts.
+pub(super) type Shares = BTreeMap<NodeId, PartitionSet>;
+
+/// Assigns each partition to a current replica. Returns `None` if a partition has no such replica,
+/// or if a member runs release 1.0.0.
+pub(super) fn assign(inventory: &Inventory, roster: &SurveyRoster) -> Option<Shares> {
+    let mut shares = Shares::new();
+    for node in &roster.members {
+        if !inventory.is_supported_by(*node) {
+            return None;
+        }
+        shares.insert(*node, PartitionSet::default());
+    }
+    for partition in inventory.identity.partitions.ids() {
+        let mut nodes = roster.nodes_where(|_, replicas| replicas.current.contains(partition));
+        if nodes.is_empty() {
+            return None;
+        }
+        // A replica omits the chunks of its missing manifests. If that affects all replicas, each
+        // counts the partition.
+        let planned = inventory.chunk_replicator.chunk_holders(partition);
+        let best = nodes
+            .iter()
+            .copied()
+            .filter(|node| !roster.partitions[node].unexpanded.contains(partition))
+            .min_by_key(|node| (!planned.contains(node), shares[node].len()));
+        if let Some(best) = best {
+            nodes = vec![best];
+        }
+        for node in nodes {
+            shares.entry(node).or_default().insert(partition);
+        }
+    }
+    Some(shares)
+}
+
+/// Runs all shares concurrently, and returns their sum. Fails as soon as any share fails.
+pub(super) async fn collect(
+    census: &Census<'_>,
+    shares: Shares,
+    scope: SurveyScope,
+) -> Result<SurveyCounts, CensusError> {
+    let mut running = broadcast(shares, |(node, counted)| {
+        let step = SurveyStep {
+            roster: census.roster.clone(),
+            counted,
+            scope,
+            check: census.counts.check.as_ref().map(Check::without_hazards),
+            after: None,
+        };
+        Box::pin(run_share(census.inventory, node, step))
+    });
+    let mut total = SurveyCounts::default();
+    while let Some(((node, _), counts)) = running.next().await {
+        total.merge(counts.ok_or(CensusError::ShareFailed(node))?);
+    }
+    Ok(total)
+}
+
+async fn run_share(inventory: &Inventory, node: NodeId, mut step: SurveyStep) -> Option<SurveyCounts> {
+    let mut total = SurveyCounts::default();
+    loop {
+        let request = calls::RunSurveyStep(Box::new(step.clone()));
+        let (counts, next) = inventory.call_within(node, request, STEP_TIMEOUT).await?;
+        total.merge(counts);
+        step.after = next;
+        if next.is_none() {
+            return Some(total);
+        }
+    }
+}
+
+/// Runs one step of this node's share. Boxed, because the step sends requests to `inventory`.
+pub(super) fn serve(
+    inventory: &Inventory,
+    step: SurveyStep,
+) -> BoxFuture<'_, RpcResult<(SurveyCounts, Option<ChunkId>)>> {
+    Box::pin(async move {
+        let counted = step.counted;
+        let before = generation(inventory, &counted);
+        let result = Box::pin(run_step(inventory, step)).await;
+        if before.is_none() || before != generation(inventory, &counted) {
+            return Err(RequestError::unavailable(
+                "a replica was removed during the survey",
+            ));
+        }
+        result.map_err(|error| RequestError::unavailable(error.to_string()))
+    })
+}
+
+fn generation(inventory: &Inventory, partitions: &PartitionSet) -> Option<u64> {
+    partitions
+        .iter()
+        .map(|id| inventory.groups.replica_generation(id))
+        .sum()
+}
+
+async fn run_step(
+    inventory: &Inventory,
+    step: SurveyStep,
+) -> Result<(SurveyCounts, Option<ChunkId>), CensusError> {
+    let started_at = Instant::now();
+    let mut census = Census::new(inventory, step.roster.clone(), step.check.clone());
+    let mut packs = census.pack_inspector();
+    let mut verifier = DurabilityVerifier::default();
+    let mut after = step.after;
+    loop {
+        let page = SharePage::read(inventory, &step, after).await?;
+        let ids: Vec<ChunkId> = page.holders.keys().copied().collect();
+        let mut counted: Vec<(ChunkId, Redundancy)> = Vec::new();
+        let mut incomplete = BTreeSet::new();
+        for (id, data) in Box::pin(census.examine(ids, Some(&page.holders), &mut packs)).await? {
+            incomplete.extend((!data.is_complete()).then_some(id));
+            if page.counted.contains(&id) {
+                counted.push((id, data));
+            } else {
+                census.counts.record_tolerance(&data);
+            }
+        }
+        Box::pin(census.count_page(counted, &mut verifier)).await?;
+        if let Some(queued) = page.queued {
+            let mut done = queued.ids.clone();
+            done.retain(|id| !incomplete.contains(id));
+            census.counts.dequeued += done.len() as u64;
+            inventory.chunks.queues.complete(queued, done).await?;
+        }
+        after = page.next;
+        if after.is_none() || started_at.elapsed() >= STEP_TIME {
+            Box::pin(census.count_deferred()).await?;
+            return Ok((census.counts, after));
+        }
+    }
+}
+
+/// The chunks that a step examines together.
+#[derive(Default)]
+struct SharePage {
+    holders: ExpectedHolders,
+    /// The chunks of this node's share. Other chunks are examined only to dequeue them.
+    counted: BTreeSet<ChunkId>,
+    queued: Option<QueuePage>,
+    next: Option<ChunkId>,
+}
+
+impl SharePage {
+    async fn read(
+        inventory: &Inventory,
+        step: &SurveyStep,
+        after: Option<ChunkId>,
+    ) -> Result<Self, CensusError> {
+        let mut page = Self::default();
+        let ids = if step.scope == SurveyScope::Changed {
+            let queued = inventory.chunks.queues.page(ChunkQueue::Census, after).await?;
+            page.next = queued.next;
+            page.queued.insert(queued).ids.clone()
+        } else {
+            let (ids, next) = inventory.read(move |store| needed_after(store, after)).await?;
+            page.next = next;
+            ids
+        };
+        let reading = inventory.read(move |store: &dyn Store| {
+            let mut needed = Vec::new();
+            for id in ids {
+                needed.extend(
+                    partitions_needing(store, &id)?
+                        .into_iter()
+                        .map(|partition| (id, partition)),
+                );
+            }
+            Ok(needed)
+        });
+        let mut replicas = BTreeMap::<PartitionId, Vec<NodeId>>::new();
+        for (id, partition) in reading.await? {
+            if step.counted.contains(partition) {
+                page.counted.insert(id);
+            } else if step.scope == SurveyScope::All {
+                continue;
+            }
+            let nodes = replicas.entry(partition).or_insert_with(|| {
+                let planned = inventory.chunk_replicator.chunk_holders(partition);
+                step.roster
+                    .nodes_where(|node, local| local.held.contains(partition) || planned.contains(node))
+            });
+            page.holders.entry(id).or_default().extend(nodes.iter().copied());
+        }
+        Ok(page)
+    }
+}

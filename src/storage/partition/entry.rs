@@ -32,8 +32,8 @@ use atoll_core::model::records::{ApplyError, Preparation, RecordId, RowId, Works
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, WriteSet};
 
-use crate::partition::lifecycle_changes::mark_changed_objects;
 use crate::chunk_queues::record_if_known;
+use crate::partition::lifecycle_changes::mark_changed_objects;
 use crate::partition::metadata::{put_releases, put_state};
 use crate::partition::outcomes::Outcomes;
 use crate::partition::references::{chunks_with_changed_class, record_releases};

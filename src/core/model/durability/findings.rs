@@ -141,7 +141,10 @@ impl DurabilityFindings {
     /// Returns the worst state of object data, if there is any.
     #[must_use]
     pub fn chunk_state(&self) -> Option<DurabilityState> {
-        let chunks = self.tallies.iter().filter(|(subject, _)| **subject != Subject::Rows);
+        let chunks = self
+            .tallies
+            .iter()
+            .filter(|(subject, _)| **subject != Subject::Rows);
         chunks.map(|(_, tally)| tally.state()).max()
     }
 

@@ -61,17 +61,19 @@ pub struct DurabilitySurveyor {
 impl DurabilitySurveyor {
     /// Surveys this engine and publishes the result. Starts over whenever a node fails.
     pub fn survey(&self, check: Option<Check>) -> BoxFuture<'_, Surveyed> {
-Box::pin(async move {
-let mut history = SurveyHistory::default();
-let (result, reasons) = self.survey_with(check, &mut history).await?;
-// A survey of changes may have overtaken this survey without examining its findings.
-let latest = self.inventory.cache().survey();
-if latest.is_some_and(|latest| latest.result.findings.chunk_state() < result.findings.chunk_state()) {
-self.survey_with(None, &mut history).await?;
-}
-Ok((result, reasons))
-})
-}
+        Box::pin(async move {
+            let mut history = SurveyHistory::default();
+            let (result, reasons) = self.survey_with(check, &mut history).await?;
+            // A survey of changes may have overtaken this survey without examining its findings.
+            let latest = self.inventory.cache().survey();
+            if latest
+                .is_some_and(|latest| latest.result.findings.chunk_state() < result.findings.chunk_state())
+            {
+                self.survey_with(None, &mut history).await?;
+            }
+            Ok((result, reasons))
+        })
+    }
 
     /// Like [`Self::survey`], but examines only the changed chunks if `history` covers the rest.
     pub(super) fn survey_with<'a>(

@@ -55,6 +55,7 @@
 //!   declare in `rocks/codec.rs` whether its keys contain user data.
 //! - **A file in the data directory:** list it in `permissions.rs`.
 
+mod change_feed;
 mod chunk_demand;
 mod chunk_markers;
 mod chunk_queues;
@@ -100,6 +101,7 @@ mod conformance;
 #[cfg(test)]
 mod stopping_store;
 
+pub use change_feed::{ChangeFeed, ChangeSet, ChangedKeys};
 pub use chunk_demand::{DemandReader, expired_accesses};
 pub use chunk_markers::Garbage;
 pub use chunk_queues::{ChunkQueues, QueuePage};

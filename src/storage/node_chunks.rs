@@ -30,6 +30,7 @@ use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::RwLock;
 
+use crate::change_feed::ChangeFeed;
 use crate::chunk_demand::{DemandReader, is_expanded, partitions_that_had, unexpanded_manifests};
 use crate::chunk_markers::MarkerUpdate;
 use crate::chunk_queues::{ChunkQueues, record_change};
@@ -83,6 +84,7 @@ pub struct NodeChunks {
     pub sweeps: ChunkSweeps,
     pub quarantine: QuarantineStore,
     pub catalog: CatalogReader,
+    pub changes: ChangeFeed,
     manifest_ages: Mutex<ManifestAges>,
     backlog: Mutex<MissingChunks>,
     backlog_changed: ChangeNotifier,
@@ -116,6 +118,7 @@ impl NodeChunks {
             new_references,
             sweeps: ChunkSweeps::default(),
             manifest_ages: Mutex::default(),
+            changes: ChangeFeed::default(),
             backlog: Mutex::default(),
             backlog_changed: ChangeNotifier::default(),
             exposure: Mutex::default(),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use atoll_core::format::packs::{PackRequest, ReferenceSurvey, ReleaseSurvey};
+use atoll_core::format::packs::{PackHints, PackRequest, ReferenceSurvey, ReleaseSurvey};
 use atoll_core::format::{
     BarrierRequest, ChunkRequest, DepartureRequest, DurabilityRequest, HeldPartitions, LogEnd, LogPage,
     LogRequest, NodeDurabilityReport, PeerRequest, RelayOutcome, SurveyCounts, SurveyStep,
@@ -93,6 +93,7 @@ define_rpcs! {
     ReadSlots(version: u64, queries: Vec<SlotQuery>) -> RpcResult<Vec<Option<SlotPage>>> =
         PackRequest::ReadSlots(version, queries);
     SyncSlots(revision: u64) -> RpcResult<SlotSet> = PackRequest::SyncSlots(revision);
+    SendPackHints(hints: PackHints) -> RpcResult<()> = PackRequest::Hint(hints);
     GetStorageReport -> RpcResult<StorageReport> = PackRequest::Report;
     GetReclaimable -> RpcResult<Reclaimable> = PackRequest::Reclaimable;
     GetEvidence(ids: Vec<ChunkId>) -> RpcResult<Vec<Evidence>> = PackRequest::Evidence(ids);

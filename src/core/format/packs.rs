@@ -8,14 +8,17 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::format::codec::{self, DecodeError};
+use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::objects::{
-    ChunkId, ChunkOwner, ChunkRelease, Demand, PackChange, PackDescription, QuarantineAction, Shard, ShardId,
-    SlotQuery, Tier,
+SlotQuery,    ChunkId, ChunkOwner, ChunkRelease, Demand, PackChange, PackDescription, PackId, QuarantineAction, Shard,
+    ShardId, Tier,
 };
 use crate::model::partitions::PartitionSet;
 
 const CATALOG_FORMAT: u8 = 1;
+/// Maximum number of packs in each set of [`PackHints`], which limits a message to 80 KiB.
+const HINTS_MAX: usize = 4096;
 
 /// Encodes a value of the catalog. The key determines the type.
 #[must_use]
@@ -79,6 +82,8 @@ pub enum PackRequest {
     /// Stores the sealed batch of the catalog, and returns the node's slots that are up to date at
     /// this revision of the sharding state.
     SyncSlots(u64),
+    /// Schedules the inspection of packs.
+    Hint(PackHints),
 }
 
 impl PackRequest {
@@ -92,6 +97,7 @@ impl PackRequest {
                 description.is_valid() && bytes.len() == description.stripe.shard_bytes as usize
             }
             Self::ReadShard(_, range) => !range.is_empty() && range.end as usize <= limits::SHARD_BYTES_MAX,
+            Self::Hint(hints) => hints.changed.len().max(hints.unreadable.len()) <= HINTS_MAX,
             Self::ProbeShards(shards) => shards.len() <= limits::CHUNK_PAGE_MAX,
             Self::Survey { chunks, .. }
             | Self::SurveyReleases { chunks, .. }
@@ -105,6 +111,39 @@ impl PackRequest {
             | Self::HasMissingChunks
             | Self::ListShards(_)
             | Self::Quarantine(_) => true,
+        }
+    }
+}
+
+/// The packs that a custodian should inspect (decision 0148).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackHints {
+    /// Packs with chunks whose references, storage class or last access have changed.
+    pub changed: BTreeSet<PackId>,
+    /// Whether `changed` is truncated.
+    pub has_overflowed: bool,
+    /// Whether earlier hints may have been lost.
+    pub is_uncertain: bool,
+    /// Packs with a shard that the sender cannot read.
+    pub unreadable: BTreeSet<PackId>,
+    /// A node that may have lost any of its shards.
+    pub suspect: Option<NodeId>,
+}
+
+impl PackHints {
+    pub fn add_changed(&mut self, pack: PackId) {
+        if self.changed.len() < HINTS_MAX {
+            self.changed.insert(pack);
+        } else {
+            self.has_overflowed = true;
+        }
+    }
+
+    pub fn add_unreadable(&mut self, pack: PackId, holder: NodeId) {
+        if self.unreadable.len() < HINTS_MAX {
+            self.unreadable.insert(pack);
+        } else {
+            self.suspect = Some(holder);
         }
     }
 }

@@ -151,9 +151,9 @@ impl NodeMetrics {
             &handles.scrub,
             &handles.partitions,
         );
-        render_packs(&mut page, &storage.tally.lock());
         page.help("Rows of the pack catalog on this node: one per packed chunk, and two per pack")
             .gauge("pack_catalog_rows", *storage.catalog_rows.lock());
+        render_packs(&mut page, &storage.tally.lock(), storage.hints.visits());
         render_quarantine(&mut page, &storage.sweeps.report());
         render_reclaimable(&mut page, storage.reclaimable());
         render_disks(&mut page, &handles.shards.disks());

@@ -105,7 +105,12 @@ fn render_exposure(page: &mut MetricsPage, report: &ExposureReport) {
 }
 
 /// Renders this node's share of the region's totals. The sum over all nodes is the region's total.
-pub(crate) fn render_packs(page: &mut MetricsPage, tally: &StorageTally) {
+pub(crate) fn render_packs(page: &mut MetricsPage, tally: &StorageTally, visits: [(&str, u64); 3]) {
+    page.help("Replicas that the packer has examined, and packs that the other workers have examined")
+        .counters(
+            "pack_visits",
+            visits.map(|(worker, count)| (label("worker", worker), count)),
+        );
     let by_tier = |size: fn(TierUsage) -> u64| {
         tally
             .usage()

@@ -15,26 +15,23 @@ use atoll_core::model::services::ownership::Tenure;
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::Clock as _;
-use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
+use atoll_runtime::supervision::Failure;
 use tokio::time::Instant;
 
+use crate::erasure_coding::agenda::{Summary, Visit};
 use crate::erasure_coding::catalog_repair::{Entries, check_pack};
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::orphans::Orphans;
 use crate::erasure_coding::pack_usage::{self, Inspection, is_live};
 use crate::erasure_coding::region::{PackRegion, RetirementCause, TIMEOUT, unavailable};
 use crate::erasure_coding::survey::{self, SurveyConsistency};
+use crate::erasure_coding::sweeper;
 use crate::erasure_coding::writer::{PackQueue, PackWriter, Queued};
-use crate::erasure_coding::{IDLE_THROTTLE, PACK_BUCKETS, sweeper};
 use crate::sweep::erasure_delay;
 
 /// Time without progress after which an erasure also rewrites the packs of other custodians.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 
-/// Interval between scans while a node is low on space.
-const URGENT_INTERVAL: Duration = Duration::from_secs(2);
-/// Limits those scans to a fifth of the time.
-const URGENT_THROTTLE: Throttle = Throttle::new(4);
 /// Grace period while a node is low on space. Outlasts a copy of the deleted object that has timed
 /// out, but may still commit.
 const URGENT_GRACE: Duration = Duration::from_millis(2 * limits::REQUEST_TIMEOUT_MS_DEFAULT);
@@ -46,53 +43,62 @@ enum MovedChunks {
     InWrongTier,
 }
 
-/// The state of one scan of the catalog.
-struct Scan {
-    layout: RegionLayout,
-    queue: PackQueue,
+#[derive(Default)]
+pub(super) struct PackSummary {
     quarantined: Amount,
     tiers: [TierUsage; 3],
     moving_bytes: u64,
-    lost: u64,
-    has_worked: bool,
+    pub(super) lost: u64,
+    postponed_conversions: u64,
     reclaimable: Reclaimable,
-    /// The nodes that are low on space.
-    low_nodes: BTreeSet<NodeId>,
 }
 
-impl Scan {
-    /// Reports the totals of a finished scan.
-    fn publish(&self, region: &PackRegion) {
+impl Summary for PackSummary {
+    fn add(&mut self, other: &Self) {
+        self.quarantined += other.quarantined;
+        for (total, usage) in self.tiers.iter_mut().zip(other.tiers) {
+            *total += usage;
+        }
+        self.moving_bytes += other.moving_bytes;
+        self.lost += other.lost;
+        self.postponed_conversions += other.postponed_conversions;
+        self.reclaimable.merge(other.reclaimable);
+    }
+}
+
+impl PackSummary {
+    pub(super) fn has_garbage(&self) -> bool {
+        self.reclaimable != Reclaimable::default()
+    }
+
+    /// Reports the totals of a finished run.
+    pub(super) fn publish(&self, region: &PackRegion) {
         region
             .chunks
             .quarantine
             .set_amount(UnknownKind::Packs, self.quarantined);
-        region
-            .conditions
-            .set("packs/conversion", self.layout.conversion_condition());
-        {
-            let mut tally = region.stats.tally.lock();
-            tally.tiers = self.tiers;
-            tally.moving_bytes = self.moving_bytes;
-            tally.health.lost = self.lost;
-        }
+        let condition = RegionLayout::conversion_condition(self.postponed_conversions);
+        region.conditions.set("packs/conversion", condition);
         *region.stats.reclaimable_packs.lock() = self.reclaimable;
+        let mut tally = region.stats.tally.lock();
+        tally.tiers = self.tiers;
+        tally.moving_bytes = self.moving_bytes;
+        tally.health.lost = self.lost;
     }
+}
 
-    /// Returns the delay before the next scan.
-    fn next(&self, interval: Duration, started: Instant) -> Next {
-        let (interval, throttle) = if self.low_nodes.is_empty() {
-            (interval, IDLE_THROTTLE)
-        } else {
-            (interval.min(URGENT_INTERVAL), URGENT_THROTTLE)
-        };
-        if self.has_worked {
-            Next::After(interval)
-        } else {
-            Next::Throttled(interval.max(throttle.delay(started)))
-        }
-    }
+/// The state of one run.
+pub(super) struct Scan {
+    pub(super) layout: RegionLayout,
+    pub(super) queue: PackQueue,
+    /// The result for the current pack.
+    pub(super) visit: Visit<PackSummary>,
+    pub(super) has_worked: bool,
+    /// The nodes that are low on space.
+    pub(super) low_nodes: BTreeSet<NodeId>,
+}
 
+impl Scan {
     /// Returns whether a pack has a shard on a node that is low on space.
     fn is_urgent(&self, pack: &Pack) -> bool {
         pack.shards()
@@ -101,7 +107,7 @@ impl Scan {
     }
 }
 
-fn low_nodes(reports: &[(NodeId, Option<StorageReport>)]) -> BTreeSet<NodeId> {
+pub(super) fn low_nodes(reports: &[(NodeId, Option<StorageReport>)]) -> BTreeSet<NodeId> {
     let low = reports.iter().filter(|(_, report)| {
         report
             .as_ref()
@@ -208,7 +214,7 @@ impl Compactor {
             .holds_retired(pack.id, &garbage)
             .await?;
         if is_held {
-            scan.quarantined.record(inspection.physical_bytes());
+            scan.visit.summary.quarantined.record(inspection.physical_bytes());
         }
         Ok(is_held)
     }
@@ -264,7 +270,7 @@ impl Compactor {
 
     /// Unlists a pack whose writer has failed. If the writer is still running, it cannot activate
     /// the pack afterward. The data is kept, because a rollback may have undone the activation.
-    async fn abort_if_abandoned(&self, pack: &Pack) -> Result<(), RequestError> {
+    pub(super) async fn abort_if_abandoned(&self, pack: &Pack) -> Result<(), RequestError> {
         let region = &self.region;
         match pack.state {
             PackState::Writing(node) if node == region.identity.node => {
@@ -282,9 +288,9 @@ impl Compactor {
         region.commit(abort).await.map(drop)
     }
 
-    async fn compact(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
+    pub(super) async fn compact(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
         let pack = &inspection.pack;
-        let usage = &mut scan.tiers[pack.tier as usize];
+        let usage = &mut scan.visit.summary.tiers[pack.tier as usize];
         usage.physical += inspection.physical_bytes();
         if pack.is_active() {
             for (_, extent, demand) in inspection.live() {
@@ -294,8 +300,10 @@ impl Compactor {
         if !pack.is_active() || inspection.live().next().is_none() {
             return self.dispose(inspection, scan).await;
         }
+        let postponed = scan.layout.postponed_conversions;
         let should_convert = |stripe| scan.layout.should_convert(pack.tier, pack.id, stripe);
         let is_converted = pack.stripe.as_ref().is_some_and(should_convert);
+        scan.visit.summary.postponed_conversions = scan.layout.postponed_conversions - postponed;
         let live_bytes: u64 = inspection
             .live()
             .map(|(_, extent, _)| u64::from(extent.stored_len))
@@ -315,13 +323,16 @@ impl Compactor {
             && is_worthwhile(released_bytes.saturating_sub(recent_bytes))
             && !is_converted
         {
+            scan.visit.repeat();
             return self.shrink(inspection, grace, scan).await;
         }
         let physical_bytes = inspection.physical_bytes() * dead_bytes / inspection.stored_bytes.max(1);
         if is_urgent || dead_bytes > live_bytes {
-            scan.reclaimable.schedule(physical_bytes, wait);
+            scan.visit.summary.reclaimable.schedule(physical_bytes, wait);
+            scan.visit.is_waiting = true;
+            scan.visit.repeat_after(wait);
         } else {
-            scan.reclaimable.fragmented_bytes += physical_bytes;
+            scan.visit.summary.reclaimable.fragmented_bytes += physical_bytes;
         }
         // Copying the live chunks before the pack can be deleted would only add to the space in use.
         let kept_bytes = live_bytes + recent_bytes;
@@ -337,12 +348,16 @@ impl Compactor {
         } else {
             MovedChunks::InWrongTier
         };
-        scan.moving_bytes += self.queue_moves(inspection, selection, &mut scan.queue);
+        scan.visit.summary.moving_bytes += self.queue_moves(inspection, selection, &mut scan.queue);
+        if scan.visit.summary.moving_bytes > 0 {
+            scan.visit.repeat();
+        }
         Ok(())
     }
 
     /// Retires a pack without live chunks, and deletes a retired pack once that is due.
     async fn dispose(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
+        scan.visit.is_waiting = true;
         let mut pack = inspection.pack.clone();
         if pack.is_active()
             && let Some(retired) = self.region.retire(&pack, RetirementCause::Unneeded).await?
@@ -355,7 +370,7 @@ impl Compactor {
         };
         // Nodes fetch replicas of the live chunks, which the packer then packs again.
         let is_needed = inspection.live().any(|(_, _, demand)| demand.needs_pack);
-        scan.lost += u64::from(is_lost && is_needed);
+        scan.visit.summary.lost += u64::from(is_lost && is_needed);
         let wait = self.remaining(inspection, since, scan);
         // Unless space is low, readers get until the next scan to finish with a retired pack.
         let is_due = wait.is_zero() && (!inspection.pack.is_active() || scan.is_urgent(&pack));
@@ -367,9 +382,14 @@ impl Compactor {
             }
         );
         if !is_needed && is_due && !self.is_quarantined(inspection, scan).await? {
+            scan.visit.repeat();
             scan.has_worked |= self.delete(&pack).await?;
         } else if !is_needed && !is_due {
-            scan.reclaimable.schedule(inspection.physical_bytes(), wait);
+            scan.visit.repeat_after(wait);
+            scan.visit
+                .summary
+                .reclaimable
+                .schedule(inspection.physical_bytes(), wait);
         }
         Ok(())
     }
@@ -400,63 +420,6 @@ impl Compactor {
             }
         }
         Ok(())
-    }
-
-    async fn scan(&self, activity: &Activity) -> Result<Next, RequestError> {
-        let scan_started = Instant::now();
-        let writer = &self.writer;
-        let region = &self.region;
-        let reports = region.reports().await;
-        let mut scan = Scan {
-            layout: region.layout(&reports),
-            low_nodes: low_nodes(&reports),
-            reclaimable: Reclaimable::default(),
-            queue: writer.new_queue().await,
-            quarantined: Amount::default(),
-            tiers: Default::default(),
-            moving_bytes: 0,
-            lost: 0,
-            has_worked: false,
-        };
-        // A failure for one pack or tier does not end the scan.
-        let mut after = None;
-        let mut result = Ok(());
-        while let Some(mut packs) = region.next_page(&mut after).await? {
-            let started = Instant::now();
-            for pack in &packs {
-                result = result.and(self.abort_if_abandoned(pack).await);
-            }
-            packs.retain(|pack| !matches!(pack.state, PackState::Writing(_)) && region.is_custodian(pack.id));
-            let mut listed = Vec::new();
-            for pack in packs {
-                match pack_usage::contents(&self.region, pack.id).await {
-                    Ok(contents) => listed.push((contents, pack)),
-                    Err(error) => result = Err(error),
-                }
-            }
-            for inspection in pack_usage::inspect_listed(&self.region, listed).await? {
-                result = result.and(Box::pin(self.compact(&inspection, &mut scan)).await);
-            }
-            activity.set_progress(
-                after.map_or(0, |id| u64::from(id.bucket()) + 1),
-                Some(PACK_BUCKETS),
-            );
-            region.throttle(started).await;
-            if scan.queue.len() >= limits::PACK_QUEUE_MAX {
-                result = result.and(
-                    writer
-                        .flush(&mut scan.queue)
-                        .await
-                        .map(|written| scan.has_worked |= written),
-                );
-            }
-        }
-        activity.set_progress(PACK_BUCKETS, Some(PACK_BUCKETS));
-        scan.publish(region);
-        let has_written = writer.flush(&mut scan.queue).await?;
-        result?;
-        scan.has_worked |= has_written;
-        Ok(scan.next(region.options.pack_interval, scan_started))
     }
 
     /// Returns the path of an unreadable object disk of this node, if there is one.
@@ -630,18 +593,5 @@ impl Compactor {
         } else {
             Remainder::Removable
         })
-    }
-}
-
-impl Worker for Compactor {
-    async fn notified(&mut self) {
-        self.region.stats.repair_needed.notified().await;
-    }
-
-    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        if !self.region.should_scan_catalog() {
-            return Ok(Next::Scheduled);
-        }
-        Box::pin(self.scan(activity)).await.map_err(external)
     }
 }

@@ -37,7 +37,7 @@ pub struct RegionLayout {
     /// Like `growth_budget`, for stripes that cannot lose another shard.
     urgent_growth_budget: u64,
     /// Number of stripes that would gain redundancy from a conversion, but exceed the budget.
-    postponed_conversions: u64,
+    pub(super) postponed_conversions: u64,
     /// Whether nodes of Atoll 1.0 may be running, whose automatic scheme can be 2+1.
     may_have_old_nodes: bool,
 }
@@ -229,8 +229,7 @@ impl RegionLayout {
     }
 
     /// Describes the conversions that [`Self::should_convert`] has rejected for lack of space.
-    pub(crate) fn conversion_condition(&self) -> Option<Condition> {
-        let count = self.postponed_conversions;
+    pub(crate) fn conversion_condition(count: u64) -> Option<Condition> {
         (count > 0).then(|| Condition {
             subject: Subject::Shards,
             severity: Severity::Warning,

@@ -7,6 +7,8 @@
 //! - `survey` determines which chunks the region still needs, and `pack_usage` groups them by pack.
 //! - `layout` tracks the nodes that can hold shards, and `codec` encodes and decodes stripes.
 //! - `reader` and `writer` read chunks from packs and create packs.
+//! - `hints` routes changes to the nodes that `custody` selects, and `agenda` schedules the resulting
+//!   visits of the packer, the `compaction_worker` and the repairer (decision 0148).
 //! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes
 //!   packs.
 //! - `repairer` rebuilds and rebalances shards, and `inspector` reports their redundancy.
@@ -14,7 +16,7 @@
 //!   list. `orphans` adopts, quarantines or deletes that data.
 //! - `catalog_repair` handles corrupt and missing entries of the catalog.
 //! - `catalog_sharder` divides the catalog among the nodes, and `catalog_share` keeps a node's part.
-//! - `scrubber` verifies stored data.
+//! - `scrubber` verifies stored data at the pace that `scrub_cursor` sets.
 //!
 //! Each pack has a *custodian*, the node that compacts and repairs it. Nodes can briefly disagree
 //! about custodians. That only wastes work, because every catalog change is conditional.
@@ -27,11 +29,15 @@
 //! 3. A shard or cold object is deleted only after its deletion or replacement was committed.
 //!    Data that is merely missing from the catalog is quarantined (decision 0096).
 
+mod agenda;
 mod catalog_repair;
 mod catalog_sharder;
 pub(crate) mod catalog_share;
 mod codec;
+mod compaction_worker;
 mod compactor;
+mod custody;
+mod hints;
 mod inspector;
 mod layout;
 pub(crate) mod orphans;
@@ -40,6 +46,7 @@ mod packer;
 pub(crate) mod reader;
 pub(crate) mod region;
 mod repairer;
+pub(crate) mod scrub_cursor;
 mod scrubber;
 mod shard_sweep;
 mod survey;
@@ -91,22 +98,20 @@ pub(crate) fn start(
     supervisor.spawn_worker(Spec::new("catalog-sharder"), schedule, move || sharder.clone());
     supervisor.spawn_worker(Spec::new("catalog-share"), schedule, move || keeper.clone());
     let writer = Arc::new(PackWriter::new(Arc::clone(reader), quotas, entropy));
-    let packer = packer::Packer {
-        region: Arc::clone(&region),
-        writer: Arc::clone(&writer),
-    };
-    let compactor = Compactor {
-        region: Arc::clone(&region),
-        writer,
-    };
+    let packing = Arc::clone(&writer);
+    let compactor = Compactor { region, writer };
     let compacting = compactor.clone();
-    let repairer = repairer::Repairer {
-        region,
-        reader: Arc::clone(reader),
-    };
-    supervisor.spawn_worker(Spec::new("packer"), schedule, move || packer.clone());
-    supervisor.spawn_worker(Spec::new("compactor"), schedule, move || compacting.clone());
-    supervisor.spawn_worker(Spec::new("repairer"), schedule, move || repairer.clone());
+    let repairing = Arc::clone(reader);
+    hints::start(reader, supervisor);
+    supervisor.spawn_worker(Spec::new("packer"), schedule, move || {
+        packer::Packer::new(Arc::clone(&packing))
+    });
+    supervisor.spawn_worker(Spec::new("compactor"), schedule, move || {
+        compaction_worker::CompactionWorker::new(compacting.clone())
+    });
+    supervisor.spawn_worker(Spec::new("repairer"), schedule, move || {
+        repairer::Repairer::new(Arc::clone(&repairing))
+    });
     sweeper::start(&compactor.writer, supervisor);
     scrubber::start(reader, supervisor);
     compactor

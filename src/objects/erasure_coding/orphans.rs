@@ -39,7 +39,7 @@ pub(crate) struct Need {
 /// The data that one scan has left in quarantine.
 #[derive(Default)]
 pub(crate) struct Held {
-    packs: BTreeSet<PackId>,
+    pub(super) packs: BTreeSet<PackId>,
     amount: Amount,
 }
 

@@ -3,14 +3,19 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_core::model::objects::{ChunkId, Pack, PackId, Reclaimable, ShardState, Tier, TierUsage};
+use atoll_core::model::objects::{
+    ChunkId, DiskState, Pack, PackId, Reclaimable, ShardState, Tier, TierUsage,
+};
+use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::Clock as _;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use tokio::time::Instant;
 
+use crate::erasure_coding::agenda::{Agenda, Pace, Step, Summary, Visit};
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::next_scan;
 use crate::erasure_coding::region::{PackRegion, unavailable};
@@ -18,6 +23,8 @@ use crate::erasure_coding::writer::{PackQueue, PackWriter, Queued};
 
 /// Size below which a batch waits for more chunks. A tiny pack wastes most of its disk blocks.
 const BATCH_BYTES_MIN: u64 = 4 * 1024 * 1024;
+/// Number of waiting replicas that a run examines.
+const POLLED_CHUNKS: u32 = 4096;
 
 /// A replica that is waiting for a pack in `tier`.
 struct SettledChunk {
@@ -26,26 +33,71 @@ struct SettledChunk {
     chunk: Queued,
 }
 
-/// The state of one scan of the chunk store.
+#[derive(Default)]
+struct ReplicaSummary {
+    usage: TierUsage,
+    reclaimable: Reclaimable,
+    pending_bytes: u64,
+    /// Whether a hot replica is not packed because the region's scheme is a mirror.
+    has_mirrored: bool,
+}
+
+impl Summary for ReplicaSummary {
+    fn add(&mut self, other: &Self) {
+        self.usage += other.usage;
+        self.reclaimable.merge(other.reclaimable);
+        self.pending_bytes += other.pending_bytes;
+        self.has_mirrored |= other.has_mirrored;
+    }
+}
+
+type Visits = BTreeMap<ChunkId, Visit<ReplicaSummary>>;
+
+/// The state of one run.
 struct Scan {
     queue: PackQueue,
     /// Chunks for the queue.
     settled: Vec<SettledChunk>,
-    usage: TierUsage,
-    reclaimable: Reclaimable,
-    pending_bytes: u64,
+    /// Whether hot stripes would take as much space as replicas. Loaded on demand.
+    is_mirror: Option<bool>,
     has_worked: bool,
     /// The last failure to write a pack. The scan continues, so that replicas are still released.
     error: Option<RequestError>,
 }
 
-#[derive(Clone)]
 pub(crate) struct Packer {
-    pub(crate) region: Arc<PackRegion>,
-    pub(crate) writer: Arc<PackWriter>,
+    region: Arc<PackRegion>,
+    writer: Arc<PackWriter>,
+    agenda: Agenda<ChunkId, ReplicaSummary>,
+    /// The led partitions and the state of the disks in the last run, on which the totals depend.
+    view: (PartitionSet, Vec<DiskState>),
+    has_mirrored: bool,
 }
 
 impl Packer {
+    pub(crate) fn new(writer: Arc<PackWriter>) -> Self {
+        let pace = Pace {
+            polling: POLLED_CHUNKS,
+            patrol_min: 0,
+            period: writer.region.options.scrub_interval,
+        };
+        Self {
+            region: Arc::clone(&writer.region),
+            writer,
+            agenda: Agenda::new(pace),
+            view: (PartitionSet::default(), Vec::new()),
+            has_mirrored: false,
+        }
+    }
+
+    async fn is_mirror(&self, scan: &mut Scan) -> bool {
+        if scan.is_mirror.is_none() {
+            let layout = Box::pin(RegionLayout::load(&self.region)).await;
+            scan.is_mirror = Some(layout.scheme(Tier::Hot).is_some_and(|scheme| scheme.is_mirror()));
+        }
+        scan.is_mirror == Some(true)
+    }
+
     /// Returns the chunks whose packs exist with full redundancy. A catalog that was rolled back
     /// lists packs that no longer exist.
     async fn in_complete_packs(&self, covered: BTreeMap<PackId, (Pack, Vec<ChunkId>)>) -> Vec<ChunkId> {
@@ -73,18 +125,29 @@ impl Packer {
     }
 
     /// Releases or queues the replicas in one page.
-    async fn scan_page(&self, ids: Vec<ChunkId>, scan: &mut Scan) -> Result<(), RequestError> {
+    async fn scan_page(&self, ids: Vec<ChunkId>, scan: &mut Scan) -> Result<Visits, RequestError> {
         let writer = &self.writer;
         let region = &self.region;
         let settle_time = region.options.pack_after;
         let now = region.clock.now();
         let infos = region.chunks.stored().describe(&ids).await.map_err(unavailable)?;
+        let stored = ids
+            .into_iter()
+            .zip(infos)
+            .filter_map(|(id, info)| Some((id, info?)));
+        let (ids, infos): (Vec<_>, Vec<_>) = stored.unzip();
+        let mut visits = Visits::new();
+        if ids.is_empty() {
+            return Ok(visits);
+        }
         let demands = region.demands(ids.clone()).await?;
         let located = writer.reader.locate(&ids).await?;
         let mut garbage = Vec::new();
         let mut covered = BTreeMap::<PackId, (Pack, Vec<ChunkId>)>::new();
         for (((id, info), demand), location) in ids.into_iter().zip(infos).zip(demands).zip(located) {
-            let Some(info) = info else { continue };
+            let visit = visits.entry(id).or_default();
+            visit.is_waiting = !demand.is_referenced() || demand.is_restored;
+            let until_settled = settle_time.saturating_sub(info.age);
             let pack = location.map(|(pack, _)| pack);
             if !demand.is_referenced() {
                 garbage.push((id, info.size.stored_len));
@@ -92,6 +155,7 @@ impl Packer {
             if let Some(pack) = pack.as_ref().filter(|pack| pack.is_active()) {
                 // Garbage collection handles unreferenced replicas, whose rows may still arrive.
                 let is_covered = demand.is_referenced() && demand.is_met_by(pack.tier);
+                visit.delay = is_covered.then_some(until_settled);
                 if is_covered && info.age >= settle_time {
                     let (_, chunks) = covered
                         .entry(pack.id)
@@ -100,14 +164,25 @@ impl Packer {
                 }
                 continue;
             }
-            // Only leaders count rows, so one of the replicas packs the chunk.
-            scan.usage
+            visit
+                .summary
+                .usage
                 .add_chunk(info.size.len, info.size.stored_len, demand.rows);
-            if let Some(tier) = demand
-                .target(now, region.objects.lifecycle_day)
-                .filter(|_| demand.rows > 0)
-            {
-                let tier = writer.effective_tier(tier);
+            let day = region.objects.lifecycle_day;
+            let Some(target) = demand.target(now, day) else {
+                continue;
+            };
+            let tier = writer.effective_tier(target);
+            if tier == Tier::Hot && self.is_mirror(scan).await {
+                visit.summary.has_mirrored = true;
+                visit.delay = demand.next_demotion(now, day);
+                continue;
+            }
+            // Followers also keep a timer, because they may become leaders.
+            visit.repeat_after(until_settled);
+            // Only leaders count rows, so one of the replicas packs the chunk.
+            if demand.rows > 0 {
+                visit.summary.pending_bytes = info.size.len.into();
                 let chunk = Queued {
                     id,
                     source: pack.map(|pack| pack.id),
@@ -120,7 +195,7 @@ impl Packer {
                 });
             }
         }
-        self.count_garbage(&garbage, &mut scan.reclaimable).await?;
+        self.count_garbage(&garbage, &mut visits).await?;
         let covered = Box::pin(self.in_complete_packs(covered)).await;
         if !covered.is_empty() {
             // Refresh the catalog: the pack may have been retired and surveyed before these rows
@@ -133,14 +208,14 @@ impl Packer {
                 .map_err(unavailable)?
                 > 0;
         }
-        Ok(())
+        Ok(visits)
     }
 
     /// Counts the deleted replicas among `garbage`, which lists chunks and their stored sizes.
     async fn count_garbage(
         &self,
         garbage: &[(ChunkId, u32)],
-        reclaimable: &mut Reclaimable,
+        visits: &mut Visits,
     ) -> Result<(), RequestError> {
         if garbage.is_empty() {
             return Ok(());
@@ -156,8 +231,9 @@ impl Packer {
         let retention = retention.max(region.consumers.backup_delay(now));
         let ids = garbage.iter().map(|(id, _)| *id).collect();
         let releases = region.chunks.releases(ids, now).await.map_err(unavailable)?;
-        for ((_, bytes), release) in garbage.iter().zip(releases) {
+        for ((id, bytes), release) in garbage.iter().zip(releases) {
             if let Some(release) = release {
+                let reclaimable = &mut visits.entry(*id).or_default().summary.reclaimable;
                 reclaimable.schedule(u64::from(*bytes), retention.saturating_sub(release.age()));
             }
         }
@@ -172,18 +248,6 @@ impl Packer {
         if chunks.is_empty() {
             return;
         }
-        // A mirror would take as much space as the replicas.
-        if RegionLayout::load(&writer.region)
-            .await
-            .scheme(Tier::Hot)
-            .is_some_and(|scheme| scheme.is_mirror())
-        {
-            chunks.retain(|settled| settled.tier != Tier::Hot);
-        }
-        scan.pending_bytes += chunks
-            .iter()
-            .map(|settled| u64::from(settled.chunk.len))
-            .sum::<u64>();
         chunks.retain(|settled| settled.age >= settle_time);
         // Chunks that were written together tend to be deleted together.
         chunks.sort_by_key(|settled| Reverse(settled.age));
@@ -201,47 +265,82 @@ impl Packer {
         }
     }
 
-    async fn scan(&self, activity: &Activity) -> Result<bool, RequestError> {
+    /// Adds the changes since the last run to the agenda.
+    async fn plan(&mut self, scan: &mut Scan) {
+        if self.has_mirrored && !self.is_mirror(scan).await {
+            self.agenda.recount_if(|summary| summary.has_mirrored);
+        }
         let region = &self.region;
-        let stored = self.region.chunks.stored();
+        let changed = region.chunks.changes.replicas.take();
+        for id in changed.keys {
+            self.agenda.push(id);
+        }
+        let led: PartitionSet = region
+            .identity
+            .partitions
+            .ids()
+            .filter(|id| region.groups.leads_group(*id))
+            .collect();
+        let disks: Vec<DiskState> = region.shards.disks().iter().map(|disk| disk.state).collect();
+        let view = (led, disks);
+        if changed.has_overflowed {
+            self.agenda.recount_all();
+        } else if changed.is_uncertain || view != self.view {
+            self.agenda.refresh_all();
+        }
+        self.view = view;
+        self.agenda.start_run();
+    }
+
+    async fn scan(&mut self, activity: &Activity) -> Result<bool, RequestError> {
+        let region = Arc::clone(&self.region);
+        let stored = region.chunks.stored();
         let mut scan = Scan {
             queue: self.writer.new_queue().await,
             settled: Vec::new(),
-            usage: TierUsage::default(),
-            reclaimable: Reclaimable::default(),
-            pending_bytes: 0,
+            is_mirror: None,
             has_worked: false,
             error: None,
         };
-        let mut after = None;
+        self.plan(&mut scan).await;
         let mut done = 0;
-        let total = stored.usage().chunks;
-        loop {
+        while let Some(step) = self.agenda.next_step(limits::CHUNK_PAGE_MAX) {
             let started = Instant::now();
-            let page = stored.list(after).await.map_err(unavailable)?;
-            done += page.ids.len() as u64;
-            if !page.ids.is_empty() {
-                self.scan_page(page.ids, &mut scan).await?;
-                region.throttle(started).await;
-            }
-            activity.set_progress(done, Some(total.max(done)));
-            after = page.next;
-            if after.is_none() || scan.settled.len() >= limits::PACK_QUEUE_MAX {
+            let (ids, next) = match &step {
+                Step::Keys(ids) => (ids.clone(), None),
+                Step::Page(after) => {
+                    let mut page = stored.list(*after).await.map_err(unavailable)?;
+                    page.ids.retain(|id| self.agenda.is_selected(*id));
+                    (page.ids, page.next)
+                }
+            };
+            let visits = Box::pin(self.scan_page(ids, &mut scan)).await?;
+            let count = visits.len() as u64;
+            self.agenda.record(&step, next, visits);
+            region
+                .stats
+                .hints
+                .packer_visits
+                .fetch_add(count, Ordering::Relaxed);
+            done += count;
+            activity.set_progress(done, None);
+            region.throttle(started).await;
+            if scan.settled.len() >= limits::PACK_QUEUE_MAX {
                 self.flush(&mut scan).await;
             }
-            if after.is_none() {
-                break;
-            }
         }
+        self.flush(&mut scan).await;
+        let mut total = self.agenda.finish_run();
+        self.has_mirrored = total.has_mirrored;
         while scan.has_worked && stored.compact().await.map_err(unavailable)? > 0 {}
         let usage = stored.usage();
-        scan.usage.physical = usage.disk_bytes;
+        total.usage.physical = usage.disk_bytes;
         let live_bytes = usage.bytes + usage.chunks * limits::CHUNK_OVERHEAD_BYTES;
-        scan.reclaimable.fragmented_bytes = usage.disk_bytes.saturating_sub(live_bytes);
-        *region.stats.reclaimable_replicas.lock() = scan.reclaimable;
+        total.reclaimable.fragmented_bytes = usage.disk_bytes.saturating_sub(live_bytes);
+        *region.stats.reclaimable_replicas.lock() = total.reclaimable;
         let mut tally = region.stats.tally.lock();
-        tally.replicated = scan.usage;
-        tally.unpacked_bytes = scan.pending_bytes;
+        tally.replicated = total.usage;
+        tally.unpacked_bytes = total.pending_bytes;
         scan.error.map_or(Ok(scan.has_worked), Err)
     }
 }

@@ -89,7 +89,13 @@ impl PackReader {
             &packs::encode(&self.region.clock.now()),
         );
         // A lost record only delays a promotion.
-        drop(self.region.database.submit(set, Durability::Deferred));
+        let stats = Arc::clone(&self.region.stats);
+        let id = *id;
+        let on_written = Box::new(move |_| stats.hints.accessed.extend([id]));
+        self.region
+            .database
+            .committer
+            .submit(set, Durability::Deferred, on_written);
     }
 
     pub async fn locate(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RequestError> {

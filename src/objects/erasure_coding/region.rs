@@ -16,7 +16,7 @@ use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::{
     ChunkId, Demand, Evidence, Pack, PackChange, PackDescription, PackId, PackState, QuarantineAction,
     QuarantineReport, Reclaimable, Shard, ShardId, StorageReport, StorageTally, Stripe, Tier,
-    is_low_on_space, weighted_score,
+    is_low_on_space,
 };
 use atoll_core::model::partitions::{PartitionSet, SYSTEM_PARTITION};
 use atoll_core::model::{RequestError, limits};
@@ -35,6 +35,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::erasure_coding::catalog_share::{self, ShareState};
+use crate::erasure_coding::custody::Custody;
+use crate::erasure_coding::hints::HintQueues;
 use crate::erasure_coding::layout::Outages;
 use crate::erasure_coding::survey::{self, SurveyConsistency};
 use crate::erasure_coding::sweep_state::{Sweep, SweepState};
@@ -83,6 +85,7 @@ pub struct StorageStats {
     pub sweeps: SweepState,
     /// Number of rows of the pack catalog on this node.
     pub catalog_rows: Mutex<u64>,
+    pub hints: HintQueues,
     /// Empty in a placement's engine.
     pub placements: Counterparts<Self>,
     /// Notified when a durability survey finds stripes that can be repaired.
@@ -184,11 +187,7 @@ impl PackRegion {
 
     /// Returns whether this node is the custodian of a pack.
     pub(crate) fn is_custodian(&self, pack: PackId) -> bool {
-        let score = |node: &NodeId| weighted_score(pack.0, node.as_str().as_bytes(), 1);
-        self.reachable()
-            .into_iter()
-            .max_by(|a, b| score(a).total_cmp(&score(b)))
-            == Some(self.identity.node)
+        Custody::of(self).is_local(pack)
     }
 
     /// Returns whether the region has packs, and this node is a member.
@@ -278,7 +277,16 @@ impl PackRegion {
                 calls::ManageQuarantine::respond(&Ok(self.quarantine_locally(action)))
             }
             PackRequest::ReadShard(id, range) => {
-                calls::ReadShard::respond(&self.shards.read(id, range).await.map_err(unavailable))
+                let read = self.shards.read(id, range).await;
+                self.stats
+                    .hints
+                    .unreadable
+                    .extend(read.is_err().then_some(id.pack));
+                calls::ReadShard::respond(&read.map_err(unavailable))
+            }
+            PackRequest::Hint(hints) => {
+                self.stats.hints.receive(hints);
+                calls::SendPackHints::respond(&Ok(()))
             }
             PackRequest::ProbeShards(ids) => {
                 calls::ProbeShards::respond(&self.shards.probe(ids).await.map_err(unavailable))
@@ -677,6 +685,7 @@ impl PackRegion {
 
     /// Wakes the workers that repair and retire packs.
     pub fn request_repair(&self) {
+        self.stats.hints.to_probe.mark_uncertain();
         self.stats.repair_needed.notify_waiters();
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{
@@ -15,6 +16,9 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::Instant;
 
+use crate::erasure_coding::agenda::{Agenda, Pace, Step, Summary, Visit};
+use crate::erasure_coding::custody::{PackBatch, RegionView};
+use crate::erasure_coding::hints;
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::reader::PackReader;
 use crate::erasure_coding::region::{PackRegion, RetirementCause};
@@ -26,6 +30,11 @@ const REPAIRS_MAX: usize = 2;
 /// Limits scans to a fifth of the time. They are more urgent than other scans, because they detect
 /// lost shards.
 const SCAN_THROTTLE: Throttle = Throttle::new(4);
+/// Minimum number of stripes that a run probes. Files can disappear without any error, and this
+/// sample detects the loss of many files within one run.
+const SAMPLED_STRIPES: u32 = 64;
+/// Number of degraded stripes that a run probes while they cannot be repaired.
+const POLLED_STRIPES: u32 = 1024;
 
 /// The next change to a stripe.
 enum Action {
@@ -73,57 +82,178 @@ fn diagnose(
     }
 }
 
+#[derive(Default)]
+struct StripeSummary {
+    by_redundancy: BTreeMap<u8, u64>,
+    degraded: u64,
+}
+
+impl Summary for StripeSummary {
+    fn add(&mut self, other: &Self) {
+        for (redundancy, count) in &other.by_redundancy {
+            *self.by_redundancy.entry(*redundancy).or_default() += count;
+        }
+        self.degraded += other.degraded;
+    }
+}
+
+/// The results of one run's probes.
+#[derive(Default)]
+struct Findings {
+    /// The packs that need a change, by their redundancy.
+    queue: BTreeSet<(Option<u8>, PackId)>,
+    /// The nodes that are missing a shard.
+    incomplete: BTreeSet<NodeId>,
+}
+
+impl Findings {
+    fn add(
+        &mut self,
+        pack: &Pack,
+        states: &BTreeMap<ShardId, ShardState>,
+        layout: &RegionLayout,
+    ) -> Visit<StripeSummary> {
+        let mut visit = Visit::<StripeSummary>::default();
+        let mut priority = pack.is_lost().then_some(Some(u8::MAX));
+        if let Some(stripe) = &pack.stripe {
+            let diagnosis = diagnose(pack, stripe, states, layout);
+            let redundancy = diagnosis.redundancy;
+            visit.is_waiting = redundancy != Some(stripe.scheme.parity);
+            if pack.is_active() {
+                visit.summary.by_redundancy.insert(redundancy.unwrap_or(0), 1);
+                visit.summary.degraded = u64::from(visit.is_waiting);
+            }
+            priority = diagnosis.action.map(|_| redundancy);
+            let missing = stripe
+                .shards
+                .iter()
+                .filter(|shard| states.get(&shard.id) == Some(&ShardState::Missing));
+            self.incomplete.extend(missing.map(|shard| shard.node));
+        }
+        if let Some(priority) = priority {
+            visit.repeat();
+            self.queue.insert((priority, pack.id));
+            if self.queue.len() > limits::PACK_QUEUE_MAX {
+                self.queue.pop_last();
+            }
+        }
+        visit
+    }
+}
+
+/// Returns whether a stripe would have to move if all its shards were healthy.
+fn is_misplaced(pack: &Pack, layout: &RegionLayout) -> bool {
+    pack.stripe.as_ref().is_some_and(|stripe| {
+        let health = vec![ShardHealth::Healthy; stripe.shards.len()];
+        !layout.plan(pack.tier, pack.id, stripe, &health).is_empty()
+    })
+}
+
 /// Repairs the stripes of which this node is the custodian.
-#[derive(Clone)]
 pub(crate) struct Repairer {
-    pub(crate) region: Arc<PackRegion>,
-    pub(crate) reader: Arc<PackReader>,
+    region: Arc<PackRegion>,
+    reader: Arc<PackReader>,
+    agenda: Agenda<PackId, StripeSummary>,
+    view: Option<RegionView>,
+    /// The nodes whose shards the next run probes.
+    suspects: BTreeSet<NodeId>,
+    /// The nodes that were missing a shard in the last run.
+    incomplete: BTreeSet<NodeId>,
 }
 
 impl Repairer {
-    /// Probes all stripes. Returns the packs that need a change, most endangered first.
-    async fn scan(&self) -> Result<Vec<PackId>, RequestError> {
-        let region = &self.region;
-        let layout = RegionLayout::load(&self.region).await;
-        let mut queue = BTreeSet::new();
-        let mut by_redundancy = BTreeMap::new();
-        let mut degraded = 0;
-        let mut has_missing = false;
-        let mut after = None;
-        while let Some(mut packs) = region.next_page(&mut after).await? {
-            packs.retain(|pack| (pack.is_active() || pack.is_lost()) && region.is_custodian(pack.id));
-            let states = self
-                .reader
-                .probe(packs.iter().flat_map(Pack::shards).copied().collect())
-                .await;
-            has_missing |= states.values().any(|state| *state == ShardState::Missing);
-            for pack in &packs {
-                let Some(stripe) = &pack.stripe else {
-                    queue.extend(pack.is_lost().then_some((Some(u8::MAX), pack.id)));
-                    continue;
-                };
-                let diagnosis = diagnose(pack, stripe, &states, &layout);
-                if pack.is_active() {
-                    *by_redundancy
-                        .entry(diagnosis.redundancy.unwrap_or(0))
-                        .or_default() += 1;
-                    degraded += u64::from(diagnosis.redundancy != Some(stripe.scheme.parity));
-                }
-                queue.extend(diagnosis.action.map(|_| (diagnosis.redundancy, pack.id)));
-            }
-            while queue.len() > limits::PACK_QUEUE_MAX {
-                queue.pop_last();
-            }
+    pub(crate) fn new(reader: Arc<PackReader>) -> Self {
+        let pace = Pace {
+            polling: POLLED_STRIPES,
+            patrol_min: SAMPLED_STRIPES,
+            period: reader.region.options.scrub_interval,
+        };
+        Self {
+            region: Arc::clone(&reader.region),
+            reader,
+            agenda: Agenda::new(pace),
+            view: None,
+            suspects: BTreeSet::new(),
+            incomplete: BTreeSet::new(),
         }
-        let health = &mut region.stats.tally.lock().health;
+    }
+
+    /// Adds the changes since the last run to the agenda.
+    async fn plan(&mut self, view: RegionView, layout: &RegionLayout) -> Result<(), RequestError> {
+        let region = &self.region;
+        let agenda = &mut self.agenda;
+        self.suspects.extend(region.stats.hints.suspects.take().keys);
+        let suspects = &self.suspects;
+        if let Some(previous) = &self.view
+            && (*previous != view || !suspects.is_empty())
+        {
+            let is_suspect =
+                |shard: &Shard| suspects.contains(&shard.node) || view.has_node_changed(previous, shard.node);
+            let is_affected =
+                |pack: &Pack| pack.shards().iter().any(is_suspect) || is_misplaced(pack, layout);
+            view.recount_affected(previous, region, agenda, is_affected)
+                .await?;
+            agenda.recount_if(|summary| summary.degraded > 0);
+        }
+        self.suspects.clear();
+        self.view = Some(view);
+        let changed = region.stats.hints.to_probe.take();
+        for id in changed.keys {
+            agenda.push(id);
+        }
+        if changed.has_overflowed || !hints::are_complete(region) {
+            agenda.recount_all();
+        } else if changed.is_uncertain {
+            agenda.poll_all();
+        }
+        agenda.start_run();
+        Ok(())
+    }
+
+    /// Probes the stripes on the agenda. Returns the packs that need a change, most endangered first.
+    async fn scan(&mut self) -> Result<Vec<PackId>, RequestError> {
+        let region = Arc::clone(&self.region);
+        let reports = region.reports().await;
+        let layout = region.layout(&reports);
+        let view = RegionView::new(&region, &reports, &layout);
+        let custody = view.custody.clone();
+        Box::pin(self.plan(view, &layout)).await?;
+        let mut findings = Findings::default();
+        while let Some(mut batch) = PackBatch::load(&region, &self.agenda).await? {
+            batch
+                .packs
+                .retain(|pack| (pack.is_active() || pack.is_lost()) && custody.is_local(pack.id));
+            let shards = batch.packs.iter().flat_map(Pack::shards).copied().collect();
+            let states = self.reader.probe(shards).await;
+            let mut visits = BTreeMap::new();
+            for pack in &batch.packs {
+                let visit = findings.add(pack, &states, &layout);
+                // The totals of this run must include every degraded stripe that it has found.
+                if visit.summary.degraded > 0 && matches!(batch.step, Step::Keys(_)) {
+                    self.agenda.recount(pack.id);
+                }
+                visits.insert(pack.id, visit);
+            }
+            region
+                .stats
+                .hints
+                .repairer_visits
+                .fetch_add(visits.len() as u64, Ordering::Relaxed);
+            self.agenda.record(&batch.step, batch.next, visits);
+        }
+        // A file rarely disappears alone.
+        self.suspects = &findings.incomplete - &self.incomplete;
+        self.incomplete = findings.incomplete;
+        let total = self.agenda.finish_run();
+        let mut tally = region.stats.tally.lock();
         // No store counts a file that has disappeared.
-        if has_missing && degraded > health.degraded {
+        if !self.incomplete.is_empty() && total.degraded > tally.health.degraded {
             region.conditions.losses.record();
         }
-        health.by_redundancy = by_redundancy;
-        health.degraded = degraded;
-        health.queued = queue.len() as u64;
-        Ok(queue.into_iter().map(|(_, id)| id).collect())
+        tally.health.by_redundancy = total.by_redundancy;
+        tally.health.degraded = total.degraded;
+        tally.health.queued = findings.queue.len() as u64;
+        Ok(findings.queue.into_iter().map(|(_, id)| id).collect())
     }
 
     /// Checks a pack again, and applies the change that it needs. Returns whether it changed.
@@ -236,7 +366,7 @@ impl Worker for Repairer {
     }
 
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        let region = &self.region;
+        let region = Arc::clone(&self.region);
         let started = Instant::now();
         if !region.should_scan_catalog() {
             return Ok(Next::Scheduled);

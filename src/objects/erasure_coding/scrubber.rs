@@ -3,30 +3,40 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::format::keys::meta;
 use atoll_core::inject_bug;
 use atoll_core::model::health::{Condition, Severity, Subject};
-use atoll_core::model::objects::{DiskReport, DiskState, Pack};
+use atoll_core::model::limits;
+use atoll_core::model::objects::{DiskReport, DiskState, Pack, PackId, ShardId};
 use atoll_runtime::env::{Clock as _, ShardError};
-use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+use atoll_runtime::supervision::{
+    Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
+};
 use tokio::time::Instant;
 
-use crate::erasure_coding::PACK_BUCKETS;
 use crate::erasure_coding::reader::PackReader;
 use crate::erasure_coding::region::PackRegion;
-use crate::erasure_coding::sweeper::list_shards;
+use crate::erasure_coding::scrub_cursor::{ScrubCursor, run_interval};
+use crate::erasure_coding::sweeper::look_up_shards;
 use crate::tiering::cold_scrubber::ColdScrubber;
 
 /// Limits scrubbing to 1/16 of the disks' time, like the scrubbing of replicas.
 const THROTTLE: Throttle = Throttle::new(15);
+/// Minimum size that a run reads, so that a small store is verified more than once per period.
+const RUN_BYTES_MIN: u64 = 64 * 1024 * 1024;
 /// Interval at which the chunk store adapts to changed disks.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
     let region = &reader.region;
     watch_losses(region);
-    let interval = region.options.scrub_interval;
+    let interval = run_interval(region);
     let schedule = Schedule::every(interval).first_after(interval.min(region.options.pack_interval));
-    supervisor.spawn_periodic(Spec::new("shard-scrubber"), schedule, Arc::clone(region), scrub);
+    let scrubbed = Arc::clone(region);
+    supervisor.spawn_worker(Spec::new("shard-scrubber"), schedule, move || ShardScrubber {
+        region: Arc::clone(&scrubbed),
+        cursor: ScrubCursor::load(&scrubbed, meta::shard_scrub(), scrubbed.options.scrub_interval),
+    });
     let reader = Arc::clone(reader);
     supervisor.spawn_worker(Spec::new("cold-scrubber"), schedule, move || {
         ColdScrubber::new(Arc::clone(&reader))
@@ -53,40 +63,82 @@ fn watch_losses(region: &PackRegion) {
     });
 }
 
-/// Reads every shard. The store then reports the corrupt shards to the repairer's probes.
-async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failure> {
-    inject_bug!(SkipShardScrub, return Ok(()));
-    // A pass can take days, so a node that restarts often must not always start at the same place.
-    let first = (region.clock.now().as_millis() / 1000) as u8;
-    for step in (0..=u8::MAX).filter(|_| region.should_scan_catalog()) {
-        for (id, pack) in list_shards(&region, first.wrapping_add(step))
-            .await
-            .map_err(external)?
+/// Reads every shard once per scrub interval, and reports the corrupt shards to their custodians.
+struct ShardScrubber {
+    region: Arc<PackRegion>,
+    cursor: ScrubCursor,
+}
+
+impl ShardScrubber {
+    /// Verifies a shard, and returns its size.
+    async fn verify(&self, id: ShardId, pack: &Pack) -> u64 {
+        let region = &self.region;
+        let Some(stripe) = &pack.stripe else { return 0 };
+        let started = Instant::now();
+        if let Err(error @ ShardError::Corrupt { .. }) = region.shards.read(id, 0..stripe.shard_bytes).await {
+            tracing::error!(%error, "found a corrupt shard; rebuilding it from the other shards");
+            region.stats.hints.unreadable.extend([id.pack]);
+        } else if region.shards.description(id).await == Ok(None)
+            && let Ok(description) = region.description_of(pack, stripe).await
+            && let Err(error) = region.shards.describe(id, description).await
         {
-            let Some(
-                pack @ Pack {
-                    stripe: Some(stripe), ..
-                },
-            ) = &pack
-            else {
-                continue;
-            };
-            let started = Instant::now();
-            if let Err(error @ ShardError::Corrupt { .. }) =
-                region.shards.read(id, 0..stripe.shard_bytes).await
-            {
-                tracing::error!(%error, "found a corrupt shard; rebuilding it from the other shards");
-            } else if region.shards.description(id).await == Ok(None)
-                && let Ok(description) = region.description_of(pack, stripe).await
-                && let Err(error) = region.shards.describe(id, description).await
-            {
-                tracing::debug!(%error, "failed to restore the description of a shard");
-            }
-            THROTTLE.pause(started).await;
+            tracing::debug!(%error, "failed to restore the description of a shard");
         }
-        activity.set_progress(u64::from(step) + 1, Some(PACK_BUCKETS));
+        THROTTLE.pause(started).await;
+        stripe.shard_bytes.into()
     }
-    Ok(())
+
+    /// Verifies the next page of shards, which ends at the latest with its bucket or after `ids_max`
+    /// further pack IDs. Returns their size.
+    async fn advance(&mut self, ids_max: u64) -> Result<u64, Failure> {
+        let region = &self.region;
+        let first = PackId(self.cursor.position.0.wrapping_add(1));
+        let bucket_end = first.0 | (u64::MAX >> u8::BITS);
+        let mut last = PackId(bucket_end.min(first.0.saturating_add(ids_max)));
+        let mut ids = region.shards.list(first.bucket()).await.map_err(external)?;
+        ids.retain(|id| id.pack >= first);
+        ids.sort_unstable();
+        if let Some(id) = ids.get(limits::CHUNK_PAGE_MAX) {
+            last = last.min(id.pack);
+        }
+        ids.retain(|id| id.pack <= last);
+        let mut bytes = 0;
+        for (id, pack) in look_up_shards(region, ids).await.map_err(external)? {
+            if let Some(pack) = pack {
+                bytes += Box::pin(self.verify(id, &pack)).await;
+            }
+        }
+        self.cursor.position = last;
+        Ok(bytes)
+    }
+}
+
+impl Worker for ShardScrubber {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        inject_bug!(SkipShardScrub, return Ok(Next::Scheduled));
+        if !self.region.should_scan_catalog() {
+            return Ok(Next::Scheduled);
+        }
+        let started = self.region.clock.now();
+        let share = self.cursor.share(started);
+        let mut covered = 0_u64;
+        let mut bytes = 0;
+        let mut saved_bytes = 0;
+        while covered < share || (bytes < RUN_BYTES_MIN && covered < u64::MAX) {
+            let before = self.cursor.position;
+            let goal = if covered < share { share } else { u64::MAX };
+            bytes += self.advance(goal - covered).await?;
+            covered = covered.saturating_add(self.cursor.position.0.wrapping_sub(before.0));
+            activity.set_progress(bytes, None);
+            if bytes - saved_bytes >= RUN_BYTES_MIN {
+                self.cursor.save(&self.region);
+                saved_bytes = bytes;
+            }
+        }
+        self.cursor.covered_at = started;
+        self.cursor.save(&self.region);
+        Ok(Next::Scheduled)
+    }
 }
 
 /// Refetches the replicas of lost disks and drains disks. Fails while a disk has failed, which
@@ -112,6 +164,7 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
 pub(super) async fn reconcile_chunks(region: &PackRegion) -> Result<bool, Failure> {
     let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
     if changes.has_lost_chunks {
+        region.chunks.changes.replicas.mark_uncertain();
         region.conditions.losses.record();
         region.chunks.new_references.request_rescan();
     }

@@ -1,7 +1,7 @@
 //! Compares the shards on this node's disks with the catalog. Describes and relocates the listed
 //! shards, and adopts, quarantines or deletes the unlisted shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_cluster::rpc::{broadcast, calls};
 use atoll_core::inject_bug;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::erasure_coding::orphans::{Held, Need, Orphans};
 use crate::erasure_coding::region::unavailable;
-use crate::erasure_coding::sweeper::list_shards;
+use crate::erasure_coding::sweeper::look_up_shards;
 
 /// The shards of each pack in one bucket, on all reachable nodes.
 type Inventory = BTreeMap<PackId, Vec<(NodeId, ShardId)>>;
@@ -33,18 +33,35 @@ pub(crate) struct ShardSweep<'a> {
 impl<'a> ShardSweep<'a> {
     /// Scans all shards. A failure for one shard does not end the scan.
     pub(crate) async fn run(orphans: &'a Orphans<'a>) -> Result<(), RequestError> {
+        let buckets: BTreeSet<u8> = (0..=u8::MAX).collect();
+        Box::pin(Self::run_within(orphans, &buckets, &mut BTreeSet::new())).await
+    }
+
+    /// Scans the shards in `buckets`, and the shards of the packs in `held` or in quarantine. Sets
+    /// `held` to the packs whose unlisted shards remain.
+    pub(crate) async fn run_within(
+        orphans: &'a Orphans<'a>,
+        buckets: &BTreeSet<u8>,
+        held: &mut BTreeSet<PackId>,
+    ) -> Result<(), RequestError> {
+        held.extend(orphans.quarantine.held(UnknownKind::Shards).await?);
+        let mut listed = buckets.clone();
+        listed.extend(held.iter().map(|pack| pack.bucket()));
         let mut sweep = Self {
             orphans,
             held: Held::default(),
             inventory: None,
         };
         let mut result = Ok(());
-        for bucket in 0..=u8::MAX {
+        for bucket in listed {
             sweep.inventory = None;
-            for (id, pack) in list_shards(orphans.region, bucket).await? {
+            let mut ids = orphans.region.shards.list(bucket).await.map_err(unavailable)?;
+            ids.retain(|id| buckets.contains(&bucket) || held.contains(&id.pack));
+            for (id, pack) in look_up_shards(orphans.region, ids).await? {
                 if let Some(pack) = pack {
                     // The repairer replaces a shard that cannot be rewritten because it is corrupt.
                     if let Err(error) = sweep.maintain(id, &pack).await {
+                        orphans.region.stats.hints.unreadable.extend([id.pack]);
                         tracing::debug!(%error, "failed to rewrite a shard");
                     }
                     continue;
@@ -57,6 +74,7 @@ impl<'a> ShardSweep<'a> {
             }
         }
         sweep.held.finish(UnknownKind::Shards, orphans.quarantine).await?;
+        *held = sweep.held.packs;
         result
     }
 

@@ -8,7 +8,8 @@ use atoll_core::format::keys::chunks as keys;
 use atoll_core::model::RequestError;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::objects::{
-    Amount, COLD_AFTER_DAYS, ChunkOwner, Pack, PackState, Remainder, ShardId, Tier, UnknownKind,
+    Amount, COLD_AFTER_DAYS, ChunkOwner, DiskState, Pack, PackId, PackState, Remainder, ShardId, Tier,
+    UnknownKind,
 };
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::Clock as _;
@@ -22,18 +23,33 @@ use crate::erasure_coding::region::{PackRegion, RetirementCause, unavailable};
 use crate::erasure_coding::shard_sweep::ShardSweep;
 use crate::erasure_coding::sweep_state::{ScanTicket, Sweep};
 use crate::erasure_coding::writer::PackWriter;
-use crate::erasure_coding::{IDLE_THROTTLE, catalog_repair, next_scan};
+use crate::erasure_coding::{IDLE_THROTTLE, PACK_BUCKETS, catalog_repair, next_scan};
 use crate::tiering::cold_sweep::{ColdSweep, Directories};
 
 /// Number of pack intervals between listings of the cold store, whose requests cost money.
 const COLD_INTERVALS: u32 = 30;
 /// Number of pack intervals between listings while chunks are missing.
 const URGENT_COLD_INTERVALS: u32 = 3;
+/// Average number of shards, and of cold objects, that are compared with the catalog per pack
+/// interval. The number is higher if a pass would otherwise exceed the scrub interval.
+const FILES_PER_INTERVAL: u64 = 256;
+
+/// Returns the duration of a regular pass over `files` shards or cold objects.
+fn pass_duration(region: &PackRegion, files: u64) -> Duration {
+    let intervals = u32::try_from(files / FILES_PER_INTERVAL).unwrap_or(u32::MAX);
+    let duration = region.options.pack_interval.saturating_mul(intervals);
+    duration.min(region.options.scrub_interval)
+}
 
 pub(crate) fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
     let schedule = Schedule::every(writer.region.options.pack_interval);
     let shards = ShardSweeper {
         writer: Arc::clone(writer),
+        disks: None,
+        held: BTreeSet::new(),
+        next_bucket: 0,
+        advanced_at: Instant::now(),
+        accesses_expired_at: None,
     };
     supervisor.spawn_worker(Spec::new("shard-sweeper"), schedule, move || shards.clone());
     let cold = ColdSweeper {
@@ -44,12 +60,11 @@ pub(crate) fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
     supervisor.spawn_worker(Spec::new("cold-sweeper"), schedule, move || cold.clone());
 }
 
-/// Lists the local shards in a bucket, each with its pack if the local catalog lists that shard.
-pub(crate) async fn list_shards(
+/// Returns each local shard with its pack, if the local catalog lists that shard.
+pub(crate) async fn look_up_shards(
     region: &PackRegion,
-    bucket: u8,
+    ids: Vec<ShardId>,
 ) -> Result<Vec<(ShardId, Option<Pack>)>, RequestError> {
-    let ids = region.shards.list(bucket).await.map_err(unavailable)?;
     if ids.is_empty() {
         return Ok(Vec::new());
     }
@@ -167,31 +182,84 @@ async fn expire_accesses(region: &PackRegion) -> Result<(), RequestError> {
 #[derive(Clone)]
 struct ShardSweeper {
     writer: Arc<PackWriter>,
+    /// The state of the disks during the last complete pass with a current catalog.
+    disks: Option<Vec<DiskState>>,
+    /// The packs with unlisted shards, which every run examines.
+    held: BTreeSet<PackId>,
+    next_bucket: u8,
+    /// The time up to which the regular pass has done its work.
+    advanced_at: Instant,
+    accesses_expired_at: Option<Instant>,
 }
 
 impl ShardSweeper {
-    async fn sweep(&self, ticket: &ScanTicket) -> Result<(), RequestError> {
-        let region = &self.writer.region;
+    async fn sweep(&mut self, ticket: &ScanTicket) -> Result<(), RequestError> {
         let mut repaired = Ok(());
-        if ticket.is_requested && region.is_member() {
+        if ticket.is_requested && self.writer.region.is_member() {
+            self.disks = None;
             repaired = Box::pin(catalog_repair::run(&Orphans::new(&self.writer, None))).await;
         }
         repaired.and(self.compare().await)
     }
 
-    async fn compare(&self) -> Result<(), RequestError> {
-        let region = &self.writer.region;
+    /// Advances a regular pass that takes `duration`, and returns the buckets that are due.
+    fn due_buckets(&mut self, duration: Duration) -> BTreeSet<u8> {
+        let step = duration / PACK_BUCKETS as u32;
+        let mut buckets = BTreeSet::new();
+        while self.advanced_at.elapsed() >= step {
+            if !buckets.insert(self.next_bucket) {
+                self.advanced_at = Instant::now();
+                break;
+            }
+            self.next_bucket = self.next_bucket.wrapping_add(1);
+            self.advanced_at += step;
+        }
+        buckets
+    }
+
+    async fn compare_shards(&mut self, writer: &PackWriter) -> Result<(), RequestError> {
+        let region = &writer.region;
+        let orphans = Orphans::new(writer, None);
+        let totals = region.catalog(|catalog| catalog.totals()).await?;
+        let count = totals.and_then(|totals| totals.shards.get(&region.identity.node).copied());
+        let mut duration = pass_duration(region, count.unwrap_or(0));
+        let disks: Vec<DiskState> = region.shards.disks().iter().map(|disk| disk.state).collect();
+        let needs_pass = self.disks.as_ref() != Some(&disks)
+            || disks.contains(&DiskState::Draining)
+            || orphans.is_data_missing();
+        let mut is_current = true;
+        if needs_pass && !duration.is_zero() {
+            // An outdated catalog still lists the shards that were replaced during an outage.
+            is_current = region.catch_up().await.is_ok();
+            duration = Duration::ZERO;
+        }
+        let buckets = self.due_buckets(duration);
+        Box::pin(ShardSweep::run_within(&orphans, &buckets, &mut self.held)).await?;
+        self.disks = is_current.then_some(disks);
+        Ok(())
+    }
+
+    async fn compare(&mut self) -> Result<(), RequestError> {
+        let writer = Arc::clone(&self.writer);
+        let region = &writer.region;
         update_records(region).await?;
         if region.is_member() {
-            ShardSweep::run(&Orphans::new(&self.writer, None)).await?;
+            self.compare_shards(&writer).await?;
         }
-        expire_accesses(region).await
+        if self
+            .accesses_expired_at
+            .is_none_or(|at| at.elapsed() >= region.options.scrub_interval)
+        {
+            expire_accesses(region).await?;
+            self.accesses_expired_at = Some(Instant::now());
+        }
+        Ok(())
     }
 }
 
 impl Worker for ShardSweeper {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        let region = &self.writer.region;
+        let region = &Arc::clone(&self.writer.region);
         let started = Instant::now();
         let adopted = region.adoptions();
         let ticket = start_scan(region, Sweep::Shards);
@@ -214,7 +282,7 @@ struct ColdSweeper {
     writer: Arc<PackWriter>,
     /// The end of the last successful scan.
     scanned_at: Option<Instant>,
-    /// Minimum time between regular scans, which depends on their duration.
+    /// Minimum time between regular scans, which depends on their duration and on the number of packs.
     pause: Duration,
 }
 
@@ -277,6 +345,9 @@ impl Worker for ColdSweeper {
             result = Box::pin(self.compare(directories)).await;
             self.scanned_at = result.is_ok().then(Instant::now);
             self.pause = IDLE_THROTTLE.at_most(2 * pause).delay(started);
+            if let Ok(Some(totals)) = region.catalog(|catalog| catalog.totals()).await {
+                self.pause = self.pause.max(pass_duration(region, totals.cold_packs));
+            }
         }
         if !is_leader {
             for kind in [UnknownKind::ColdObjects, UnknownKind::ForeignObjects] {

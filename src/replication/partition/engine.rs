@@ -537,6 +537,9 @@ impl PartitionEngine {
             self.member().applied = Some(last.applied.index);
         }
         self.services.chunks.new_references.push(built.chunks);
+        if let Some(change) = &built.entry.pack_change {
+            self.services.chunks.changes.on_pack_change(change);
+        }
         // Record traces before publishing state. Otherwise, the commit could be shipped without
         // them.
         for trace in waiters

@@ -97,6 +97,7 @@ impl PartitionEngine {
             // The missing commits may be present now. Any remaining gap will be reported again.
             view.missing = None;
         });
+if partition == SYSTEM_PARTITION { services.chunks.changes.packs.mark_uncertain(); }
         self.is_complete = replica.is_complete;
         self.is_synced = replica.is_synced;
         self.publish_replica_status();

@@ -351,6 +351,7 @@ impl NodeChunks {
 
     /// Purges the markers of removed chunks, unless an erasure needs them to identify other copies.
     async fn on_removed(&self, chunks: Vec<ChunkId>) -> Result<(), ChunkError> {
+        self.changes.replicas.extend(chunks.iter().copied());
         if self.sweeps.is_erasing() {
             return Ok(());
         }

@@ -116,6 +116,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("objects/imports", Worker, false, Nothing),
     ("packs/catalog-sharder", Worker, false, Nothing),
     ("packs/catalog-share", Worker, false, Nothing),
+    ("packs/hints", Worker, false, Nothing),
     ("packs/packer", Worker, false, Nothing),
     ("packs/compactor", Worker, false, Nothing),
     ("packs/repairer", Worker, false, Nothing),

@@ -124,6 +124,15 @@ pub fn cold_scrub() -> [u8; 1] {
     [COLD_SCRUB_TAG]
 }
 
+const SHARD_SCRUB_TAG: u8 = 0x2c;
+
+/// Returns the key of this node's progress in scrubbing its shards, which has the same format as
+/// [`cold_scrub`]. Written from feature level 3.
+#[must_use]
+pub fn shard_scrub() -> [u8; 1] {
+    [SHARD_SCRUB_TAG]
+}
+
 /// Encodes the last pack that the scrubber has passed, and the time up to which its work is done.
 #[must_use]
 pub fn encode_cold_scrub(cursor: PackId, covered_at: WallTime) -> Vec<u8> {

@@ -215,6 +215,16 @@ impl Demand {
         self.tier.into_iter().chain(by_access).min()
     }
 
+    /// Returns the time after which the chunk's target becomes colder unless a client reads it.
+    #[must_use]
+    pub fn next_demotion(&self, now: WallTime, day: Duration) -> Option<Duration> {
+        let demotions = [WARM_AFTER_DAYS, COLD_AFTER_DAYS].map(|days| self.accessed_at.plus(day * days));
+        let next = demotions
+            .into_iter()
+            .find(|at| self.is_intelligent && *at > now)?;
+        Some(Duration::from_millis(next.millis_since(now)))
+    }
+
     /// Returns whether a copy in a pack of `tier` makes a replica unnecessary. Manifests keep their
     /// replicas, because each node derives its reference index from them.
     #[must_use]

@@ -1,0 +1,145 @@
+//! Assigns packs to their custodians, and loads the packs on a custodian's agenda.
+
+use std::collections::BTreeMap;
+
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::objects::{DiskState, Pack, PackId, ShardHealth, StorageReport, weighted_score};
+use atoll_core::model::{RequestError, limits};
+
+use crate::erasure_coding::agenda::{Agenda, Step, Summary};
+use crate::erasure_coding::layout::RegionLayout;
+use crate::erasure_coding::region::PackRegion;
+
+/// The assignment of packs to custodians at one moment.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Custody {
+    local: NodeId,
+    reachable: Vec<NodeId>,
+}
+
+impl Custody {
+    pub(super) fn of(region: &PackRegion) -> Self {
+        let mut reachable = region.reachable();
+        reachable.sort_unstable();
+        Self {
+            local: region.identity.node,
+            reachable,
+        }
+    }
+
+    pub(super) fn custodian(&self, pack: PackId) -> Option<NodeId> {
+        let score = |node: &NodeId| weighted_score(pack.0, node.as_str().as_bytes(), 1);
+        self.reachable
+            .iter()
+            .copied()
+            .max_by(|a, b| score(a).total_cmp(&score(b)))
+    }
+
+    pub(super) fn is_local(&self, pack: PackId) -> bool {
+        self.custodian(pack) == Some(self.local)
+    }
+}
+
+/// The properties of a node on which the placement and the health of its shards depend.
+#[derive(PartialEq, Eq)]
+struct NodeView {
+    disks: Vec<(String, DiskState)>,
+    is_leaving: bool,
+    is_lost: bool,
+}
+
+/// The state of the region under which a worker has visited its packs.
+#[derive(PartialEq, Eq)]
+pub(super) struct RegionView {
+    pub(super) custody: Custody,
+    nodes: BTreeMap<NodeId, NodeView>,
+    is_finalized: bool,
+}
+
+impl RegionView {
+    pub(super) fn new(
+        region: &PackRegion,
+        reports: &[(NodeId, Option<StorageReport>)],
+        layout: &RegionLayout,
+    ) -> Self {
+        let nodes = reports.iter().map(|(node, report)| {
+            let disks = report.iter().flat_map(|report| &report.disks);
+            let view = NodeView {
+                disks: disks.map(|disk| (disk.path.clone(), disk.state)).collect(),
+                is_leaving: layout.is_leaving(*node),
+                is_lost: layout.health(*node, None) == ShardHealth::Lost,
+            };
+            (*node, view)
+        });
+        Self {
+            custody: Custody::of(region),
+            nodes: nodes.collect(),
+            is_finalized: region.describes_packs(),
+        }
+    }
+
+    pub(super) fn has_node_changed(&self, previous: &Self, node: NodeId) -> bool {
+        self.nodes.get(&node) != previous.nodes.get(&node)
+    }
+
+    /// Recounts the packs that this node has gained or lost since `previous`, and its packs that
+    /// match `is_affected`. Reads the records of packs, but neither their chunks nor their shards.
+    pub(super) async fn recount_affected<S: Summary>(
+        &self,
+        previous: &Self,
+        region: &PackRegion,
+        agenda: &mut Agenda<PackId, S>,
+        is_affected: impl Fn(&Pack) -> bool,
+    ) -> Result<(), RequestError> {
+        let mut after = None;
+        while let Some(packs) = region.next_page(&mut after).await? {
+            for pack in packs {
+                let is_local = self.custody.is_local(pack.id);
+                if is_local != previous.custody.is_local(pack.id) || (is_local && is_affected(&pack)) {
+                    agenda.recount(pack.id);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// One step of an agenda, with the records of its packs. Can include packs of other custodians.
+pub(super) struct PackBatch {
+    pub(super) step: Step<PackId>,
+    pub(super) next: Option<PackId>,
+    pub(super) packs: Vec<Pack>,
+}
+
+impl PackBatch {
+    pub(super) async fn load<S: Summary>(
+        region: &PackRegion,
+        agenda: &Agenda<PackId, S>,
+    ) -> Result<Option<Self>, RequestError> {
+        let Some(step) = agenda.next_step(limits::PACK_PAGE_MAX) else {
+            return Ok(None);
+        };
+        let mut next = None;
+        let packs = match &step {
+            Step::Keys(ids) => load_packs(region, ids.clone()).await?,
+            Step::Page(after) => {
+                let mut cursor = *after;
+                let page = region.next_page(&mut cursor).await?;
+                next = cursor.filter(|_| page.is_some());
+                let mut packs = page.unwrap_or_default();
+                packs.retain(|pack| agenda.is_selected(pack.id));
+                packs
+            }
+        };
+        Ok(Some(Self { step, next, packs }))
+    }
+}
+
+/// Returns the records of the packs among `ids` that exist.
+pub(super) async fn load_packs(region: &PackRegion, ids: Vec<PackId>) -> Result<Vec<Pack>, RequestError> {
+    let packs = region
+        .catalog(move |catalog| catalog.packs_if_complete(&ids))
+        .await?;
+    let packs = packs.ok_or_else(|| RequestError::unavailable("the pack catalog is being installed"))?;
+    Ok(packs.into_iter().flatten().collect())
+}

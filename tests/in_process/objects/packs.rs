@@ -1,6 +1,7 @@
 //! Tests of erasure coding, repair and tiering in running regions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_core::model::limits::CHUNK_BYTES_MAX;
 use atoll_core::model::objects::{Pack, Tier};
@@ -160,11 +161,37 @@ async fn intelligent_tiering_follows_access() {
     let bytes = content("a", 100_000);
     put(&node, "a", "INTELLIGENT_TIERING", &bytes).await;
     for (idle_seconds, tier) in [(31, Tier::Warm), (60, Tier::Cold)] {
-        tokio::time::sleep(std::time::Duration::from_secs(idle_seconds)).await;
+        tokio::time::sleep(Duration::from_secs(idle_seconds)).await;
         settle(nodes, &[tier]).await;
     }
     assert_readable(&node, "a", &bytes).await;
     settle(nodes, &[Tier::Hot]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn maintenance_visits_only_the_changed_data() {
+    let node = packing(TestCluster::single_node(), &Arc::default()).start_isolated().await;
+    node.s3("PUT /photos", &[], "").await.expect(200);
+    let pause = || tokio::time::sleep(Duration::from_secs(2));
+    for key in ["a", "b", "c"] {
+        put(&node, key, "STANDARD_IA", &content(key, 100_000)).await;
+        settle(std::slice::from_ref(&node), &[Tier::Warm]).await;
+    }
+    put(&node, "copy", "STANDARD_IA", &content("a", 100_000)).await;
+    put(&node, "hot", "STANDARD", &content("hot", 100_000)).await;
+    pause().await;
+    assert_eq!(active_packs(&node).len(), 3);
+    let stats = &node.object_layer().stats;
+    let warm_bytes = || stats.tally.lock().tiers[Tier::Warm as usize].logical;
+    let [packer, compactor, _] = stats.hints.visits();
+    pause().await;
+    assert_eq!(stats.hints.visits()[..2], [packer, compactor]);
+    assert_eq!(warm_bytes(), 400_000);
+
+    node.s3("DELETE /photos/copy", &[], "").await.expect(204);
+    pause().await;
+    assert_eq!(stats.hints.visits()[1].1, compactor.1 + 1);
+    assert_eq!(warm_bytes(), 300_000);
 }
 
 // The search of the disks blocks its thread, which must not stop the heartbeats of the nodes.

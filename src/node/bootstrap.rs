@@ -312,8 +312,11 @@ fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
         }
         store.scan(family, b"", &AFTER_ALL_KEYS, &mut |key, _| {
             let is_resync_marker = family == Family::Meta && meta::is_synced_key(key);
-            let is_scrub_progress =
-                family == Family::Meta && (key == RowScrub::key() || key == ChunkScrub::key() || key == meta::shard_scrub() || key == meta::cold_scrub());
+            let is_scrub_progress = family == Family::Meta
+                && (key == RowScrub::key()
+                    || key == ChunkScrub::key()
+                    || key == meta::shard_scrub()
+                    || key == meta::cold_scrub());
             found = !is_resync_marker && !is_scrub_progress && !node_keys.contains(&(family, key));
             if found {
                 ControlFlow::Break(())

@@ -78,8 +78,8 @@ pub struct ChangeFeed {
 impl ChangeFeed {
     /// Records a change that has been applied to the catalog.
     pub fn on_pack_change(&self, change: &PackChange) {
-self.packs.extend(change.pack());
-if matches!(change, PackChange::Discard { .. }) {
+        self.packs.extend(change.pack());
+        if matches!(change, PackChange::Discard { .. }) {
             self.packs.mark_uncertain();
         }
     }

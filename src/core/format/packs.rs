@@ -11,8 +11,8 @@ use crate::format::codec::{self, DecodeError};
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::objects::{
-SlotQuery,    ChunkId, ChunkOwner, ChunkRelease, Demand, PackChange, PackDescription, PackId, QuarantineAction, Shard,
-    ShardId, Tier,
+    ChunkId, ChunkOwner, ChunkRelease, Demand, PackChange, PackDescription, PackId, QuarantineAction, Shard,
+    ShardId, SlotQuery, Tier,
 };
 use crate::model::partitions::PartitionSet;
 

@@ -97,7 +97,6 @@ impl PartitionEngine {
             // The missing commits may be present now. Any remaining gap will be reported again.
             view.missing = None;
         });
-if partition == SYSTEM_PARTITION { services.chunks.changes.packs.mark_uncertain(); }
         self.is_complete = replica.is_complete;
         self.is_synced = replica.is_synced;
         self.publish_replica_status();
@@ -106,6 +105,7 @@ if partition == SYSTEM_PARTITION { services.chunks.changes.packs.mark_uncertain(
         services.chunks.new_references.request_queue_scan();
         // A snapshot of the pack catalog does not identify the chunks whose packs were lost.
         if partition == SYSTEM_PARTITION {
+            services.chunks.changes.packs.mark_uncertain();
             services.chunks.new_references.request_rescan();
         }
         Ok(())

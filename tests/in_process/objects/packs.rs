@@ -170,7 +170,9 @@ async fn intelligent_tiering_follows_access() {
 
 #[tokio::test(start_paused = true)]
 async fn maintenance_visits_only_the_changed_data() {
-    let node = packing(TestCluster::single_node(), &Arc::default()).start_isolated().await;
+    let node = packing(TestCluster::single_node(), &Arc::default())
+        .start_isolated()
+        .await;
     node.s3("PUT /photos", &[], "").await.expect(200);
     let pause = || tokio::time::sleep(Duration::from_secs(2));
     for key in ["a", "b", "c"] {

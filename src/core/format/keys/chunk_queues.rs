@@ -20,11 +20,13 @@ pub enum ChunkQueue {
     Pull = 0x32,
     /// Chunks that may have too few copies in the region.
     Census = 0x33,
+    /// Chunks that may have to be packed, or whose packs may have to change.
+    Packs = 0x34,
 }
 
 impl ChunkQueue {
     /// The queues that receive every change.
-    pub const CONSUMERS: &[Self] = &[Self::Garbage, Self::Pull, Self::Census];
+    pub const CONSUMERS: &[Self] = &[Self::Garbage, Self::Pull, Self::Census, Self::Packs];
 
     #[must_use]
     pub fn key(self, id: &ChunkId) -> Vec<u8> {

@@ -115,7 +115,7 @@ impl<'a> PackCatalog<'a> {
         self.page_in(SlotSet::ALL, after)
     }
 
-    /// Like [`Self::page`], but returns only the records that belong to `slots`.
+    /// Like [`Self::page`], but returns only the records in `slots` and of unfinished packs.
     pub fn page_in(self, slots: SlotSet, after: Option<PackId>) -> Result<Vec<Pack>, ReadError> {
         let rows = self.first_rows(keys::packs_after(after), Spread::Consecutive(slots))?;
         rows.values().map(|value| Ok(decode(value)?)).collect()

@@ -486,7 +486,7 @@ impl Compactor {
                 .catalog(move |catalog| catalog.packs_if_complete(&[id]))
                 .await?;
             let erased = match listed.as_deref() {
-                Some([None]) => Ok(Remainder::Nothing),
+                Some([None]) if !region.slots().is_purging(id)? => Ok(Remainder::Nothing),
                 Some([Some(pack)]) if is_stalled || region.is_custodian(id) => {
                     Box::pin(self.erase_pack(pack.clone())).await
                 }

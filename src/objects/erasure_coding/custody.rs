@@ -15,6 +15,8 @@ use crate::erasure_coding::region::PackRegion;
 pub(super) struct Custody {
     local: NodeId,
     reachable: Vec<NodeId>,
+    /// The owners of each catalog slot. Empty if every node stores the whole catalog.
+    owners: Vec<Vec<NodeId>>,
 }
 
 impl Custody {
@@ -24,15 +26,25 @@ impl Custody {
         Self {
             local: region.identity.node,
             reachable,
+            // While the owners are unreadable, scans of the catalog fail too.
+            owners: region.slots().all_owners().unwrap_or_default(),
         }
     }
 
     pub(super) fn custodian(&self, pack: PackId) -> Option<NodeId> {
         let score = |node: &NodeId| weighted_score(pack.0, node.as_str().as_bytes(), 1);
+        let owners = self.owners.get(usize::from(pack.bucket()));
         self.reachable
             .iter()
             .copied()
+            .filter(|node| owners.is_none_or(|owners| owners.contains(node)))
             .max_by(|a, b| score(a).total_cmp(&score(b)))
+    }
+
+    fn owns(&self, slot: u8) -> bool {
+        self.owners
+            .get(usize::from(slot))
+            .is_none_or(|owners| owners.contains(&self.local))
     }
 
     pub(super) fn is_local(&self, pack: PackId) -> bool {
@@ -91,8 +103,13 @@ impl RegionView {
         agenda: &mut Agenda<PackId, S>,
         is_affected: impl Fn(&Pack) -> bool,
     ) -> Result<(), RequestError> {
+        // The scan omits the packs in slots that this node has handed over.
+        if (0..=u8::MAX).any(|slot| previous.custody.owns(slot) && !self.custody.owns(slot)) {
+            agenda.recount_all();
+            return Ok(());
+        }
         let mut after = None;
-        while let Some(packs) = region.next_page(&mut after).await? {
+        while let Some(packs) = region.next_owned_page(&mut after).await? {
             for pack in packs {
                 let is_local = self.custody.is_local(pack.id);
                 if is_local != previous.custody.is_local(pack.id) || (is_local && is_affected(&pack)) {
@@ -124,7 +141,7 @@ impl PackBatch {
             Step::Keys(ids) => load_packs(region, ids.clone()).await?,
             Step::Page(after) => {
                 let mut cursor = *after;
-                let page = region.next_page(&mut cursor).await?;
+                let page = region.next_owned_page(&mut cursor).await?;
                 next = cursor.filter(|_| page.is_some());
                 let mut packs = page.unwrap_or_default();
                 packs.retain(|pack| agenda.is_selected(pack.id));

@@ -46,6 +46,7 @@ pub(crate) fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
     let shards = ShardSweeper {
         writer: Arc::clone(writer),
         disks: None,
+        rebuilt: None,
         held: BTreeSet::new(),
         next_bucket: 0,
         advanced_at: Instant::now(),
@@ -186,6 +187,8 @@ struct ShardSweeper {
     disks: Option<Vec<DiskState>>,
     /// The packs with unlisted shards, which every run examines.
     held: BTreeSet<PackId>,
+    /// The last loss of catalog slots after which this node has restored their index entries.
+    rebuilt: Option<u64>,
     next_bucket: u8,
     /// The time up to which the regular pass has done its work.
     advanced_at: Instant,
@@ -195,9 +198,14 @@ struct ShardSweeper {
 impl ShardSweeper {
     async fn sweep(&mut self, ticket: &ScanTicket) -> Result<(), RequestError> {
         let mut repaired = Ok(());
-        if ticket.is_requested && self.writer.region.is_member() {
+        let state = self.writer.region.slots().state().ok().flatten();
+        let last_loss = state.and_then(|state| state.resets.into_values().max());
+        if (ticket.is_requested || last_loss != self.rebuilt) && self.writer.region.is_member() {
             self.disks = None;
             repaired = Box::pin(catalog_repair::run(&Orphans::new(&self.writer, None))).await;
+            if repaired.is_ok() {
+                self.rebuilt = last_loss;
+            }
         }
         repaired.and(self.compare().await)
     }

@@ -39,9 +39,9 @@ impl ColdScrubber {
     /// Returns the packs that follow the cursor, continuing at the start after the last pack.
     async fn next_page(&self) -> Result<Vec<Pack>, RequestError> {
         let region = &self.reader.region;
-        match region.next_page(&mut Some(self.cursor.position)).await? {
+        match region.next_owned_page(&mut Some(self.cursor.position)).await? {
             Some(page) => Ok(page),
-            None => Ok(region.next_page(&mut None).await?.unwrap_or_default()),
+            None => Ok(region.next_owned_page(&mut None).await?.unwrap_or_default()),
         }
     }
 

@@ -87,10 +87,8 @@ impl<'a> ColdSweep<'a> {
                 break;
             }
             orphans.region.catch_up().await?;
-            for path in paths {
-                let Some(object) = Object::parse(&path) else {
-                    continue;
-                };
+            let objects: Vec<Object> = paths.iter().filter_map(|path| Object::parse(path)).collect();
+            for object in sweep.count_listed(objects).await {
                 if let Err(error) = Box::pin(sweep.resolve(object)).await {
                     sweep.held.add(object.id, 0);
                     result = Err(error);
@@ -107,6 +105,27 @@ impl<'a> ColdSweep<'a> {
             .await?;
         *active = Some(sweep.active);
         result
+    }
+
+    /// Counts the listed objects with one read of the catalog, and returns the remaining objects.
+    async fn count_listed(&mut self, objects: Vec<Object>) -> Vec<Object> {
+        let ids: Vec<PackId> = objects.iter().map(|object| object.id).collect();
+        let read = self
+            .orphans
+            .region
+            .catalog(move |catalog| Ok(catalog.totals()?.zip(catalog.packs_if_complete(&ids)?)));
+        // After a failure, each object is read separately and reports its own error.
+        let Ok(Some((totals, packs))) = read.await else {
+            return objects;
+        };
+        let mut remaining = Vec::new();
+        for (object, pack) in objects.into_iter().zip(packs) {
+            match pack.filter(|_| object.catalog == totals.id) {
+                Some(pack) => self.active += u64::from(pack.is_active()),
+                None => remaining.push(object),
+            }
+        }
+        remaining
     }
 
     async fn is_in_current_directory(&self, object: Object) -> Result<bool, RequestError> {

@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::PackCatalog;
-use super::slots::{CatalogSlots, read_page};
+use super::slots::{CatalogSlots, is_unfinished, read_page};
 use crate::database::Database;
 use crate::partition::ReadError;
 
@@ -172,7 +172,7 @@ impl PackCatalog<'_> {
             rows.extend(buffered.rows);
             rows.retain(|key, value| {
                 let is_wanted = keys::slot_of(key).is_none_or(|slot| wanted.contains(slot));
-                is_wanted && *key < end && value.as_slice() != keys::TOMBSTONE
+                (is_wanted || is_unfinished(key, value)) && *key < end && value.as_slice() != keys::TOMBSTONE
             });
             if !rows.is_empty() || pending > 0 || end == range.to {
                 return Ok(rows.into_iter().take(limit).collect());

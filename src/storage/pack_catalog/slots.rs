@@ -8,7 +8,8 @@ use atoll_core::format::keys::{KeyRange, packs as keys};
 use atoll_core::format::packs::{decode, encode};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{
-    CatalogRows, Pack, ShardingState, ShardingStep, SlotCopy, SlotPage, SlotQuery, SlotSet, SlotVersion,
+    CatalogRows, Pack, PackId, PackState, ShardingState, ShardingStep, SlotCopy, SlotPage, SlotQuery,
+    SlotSet, SlotVersion,
 };
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 
@@ -32,6 +33,13 @@ pub(super) fn read_page(store: &dyn Store, range: &KeyRange, limit: usize) -> Re
         })?;
     }
     Ok(page)
+}
+
+/// Returns whether a row is the record of a pack that is being written. Such a row stays on every
+/// node, so that the writer finds and aborts the pack after a crash.
+pub(super) fn is_unfinished(key: &[u8], value: &[u8]) -> bool {
+    key.starts_with(&keys::packs_after(None).from)
+        && decode::<Pack>(value).is_ok_and(|pack| matches!(pack.state, PackState::Writing(_)))
 }
 
 /// The slots of the catalog in a store.
@@ -156,7 +164,8 @@ impl CatalogSlots<'_> {
     pub fn next_batch(self, from: Option<Vec<u8>>) -> Result<SlotPage, ReadError> {
         let mut range = keys::sharded_range();
         range.from = from.unwrap_or(range.from);
-        let page = read_page(self.0, &range, usize::MAX)?;
+        let mut page = read_page(self.0, &range, usize::MAX)?;
+        page.rows.retain(|(key, value)| !is_unfinished(key, value));
         if page.rows.iter().any(|(key, value)| keys::is_corrupt(key, value)) {
             return Err(unavailable("it has corrupt entries; run `atoll storage rebuild`"));
         }
@@ -230,6 +239,11 @@ impl CatalogSlots<'_> {
             set.delete_range(Family::Packs, &range.from, &range.to);
         }
         Ok(())
+    }
+
+    /// Returns whether the slots may still contain the chunk IDs of a deleted pack.
+    pub fn is_purging(self, id: PackId) -> Result<bool, ReadError> {
+        Ok(self.0.get(Family::Packs, &keys::contents(id))?.as_deref() == Some(keys::TOMBSTONE))
     }
 
     /// Counts the rows in the buffer, up to `limit`.
@@ -313,7 +327,7 @@ impl CatalogSlots<'_> {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::objects::{PackChange, PackId, PackState, Tier};
+    use atoll_core::model::objects::{PackChange, Tier};
     use atoll_runtime::env::store::Durability;
 
     use super::*;
@@ -350,16 +364,16 @@ mod tests {
         };
         let listed = || PackCatalog::local(&owner).page(None).unwrap().pop();
         let id = PackId(u64::MAX);
-        let intent = Pack {
+        let first = Pack {
             id,
             revision: 1,
             tier: Tier::Cold,
-            state: PackState::Writing(node),
+            state: PackState::Active,
             is_moving: false,
             stripe: None,
         };
-        let active = intent.with_state(PackState::Active);
-        apply(PackChange::Put(intent, Vec::new()));
+        let active = first.with_state(PackState::Active);
+        apply(PackChange::Put(first, Vec::new()));
         step(ShardingStep::Assign {
             owners: (0..=u8::MAX).map(|slot| (slot, vec![node])).collect(),
             lost: SlotSet::default(),

@@ -78,6 +78,8 @@ fn wipe_slots(node: &ClusterNode) {
     node.disk.store.write(&[set], Durability::Synced).unwrap();
 }
 
+/// <https://github.com/citusdata/citus/issues/1986>
+/// <https://github.com/influxdata/influxdb/issues/5881>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn growth_from_three_to_nine_nodes_divides_the_catalog() {
     let founders = ["us-1", "us-2", "us-3"];
@@ -94,7 +96,11 @@ async fn growth_from_three_to_nine_nodes_divides_the_catalog() {
         cluster.start_nodes(&[name]).await;
     }
     for number in 4..=9 {
-        cluster.add_node(&format!("us-{number}"), async |_| {}).await;
+        cluster
+            .add_node(&format!("us-{number}"), async |cluster: &TestCluster| {
+                assert_readable(&cluster[0]).await
+            })
+            .await;
     }
     assert_readable(&cluster[0]).await;
     settle(&cluster).await;
@@ -107,6 +113,7 @@ async fn growth_from_three_to_nine_nodes_divides_the_catalog() {
     cluster.stop().await;
 }
 
+/// <https://github.com/seaweedfs/seaweedfs/pull/9596>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_slots_are_copied_or_rebuilt_and_a_leaving_node_hands_over_its_slots() {
     let mut cluster = region(5).start_with_bucket().await;

@@ -223,6 +223,13 @@ impl Compactor {
     async fn delete(&self, pack: &Pack) -> Result<bool, RequestError> {
         let region = &self.region;
         let reader = &self.writer.reader;
+        // Read before the check, so that an index entry that is lost in between is still surveyed.
+        let released: Vec<ChunkId> = pack_usage::contents(&self.region, pack.id)
+            .await?
+            .indexed
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect();
         match Box::pin(check_pack(&Orphans::new(&self.writer, None), pack)).await? {
             Entries::Intact => {}
             Entries::Reindexed => return Ok(false),
@@ -233,12 +240,6 @@ impl Compactor {
                 )));
             }
         }
-        let released: Vec<ChunkId> = pack_usage::contents(&self.region, pack.id)
-            .await?
-            .indexed
-            .into_iter()
-            .map(|(id, _)| id)
-            .collect();
         if self.is_pack_needed(&released).await? {
             return Ok(false);
         }

@@ -200,6 +200,10 @@ impl ShardSweeper {
         let mut repaired = Ok(());
         let state = self.writer.region.slots().state().ok().flatten();
         let last_loss = state.and_then(|state| state.resets.into_values().max());
+        if last_loss != self.rebuilt {
+            self.writer.region.conditions.losses.record();
+            self.writer.region.chunks.changes.packs.mark_uncertain();
+        }
         if (ticket.is_requested || last_loss != self.rebuilt) && self.writer.region.is_member() {
             self.disks = None;
             repaired = Box::pin(catalog_repair::run(&Orphans::new(&self.writer, None))).await;

@@ -107,7 +107,7 @@ impl GroupService {
     pub(super) async fn execute_forwarded(
         &self,
         from: NodeId,
-        request: &[u8],
+        request: &Bytes,
     ) -> Result<Bytes, HandlerError> {
         let region = self.consensus.region;
         self.peer_handler

@@ -55,6 +55,10 @@ impl Committer for CommitGate {
         }
     }
 
+    fn coalesce(&self, submit: &dyn Fn()) {
+        self.inner.coalesce(submit);
+    }
+
     fn batch_in_flight(&self) -> Option<u64> {
         self.inner.batch_in_flight()
     }

@@ -31,6 +31,9 @@ struct QueueState {
     /// Whether the committer thread is asleep. Submitters notify the thread only while this is set,
     /// because a wakeup costs a system call.
     idle: bool,
+    /// Number of running calls to [`Committer::coalesce`], during which deferred sets do not wake
+    /// the thread.
+    coalescing: usize,
     /// Number of batches dequeued so far.
     batches: u64,
     /// Whether the most recently dequeued batch is still in flight.
@@ -134,15 +137,34 @@ impl CommitQueue {
                 },
             ));
         }
+        let is_due = waiting.coalescing == 0 || submitted.durability == Durability::Synced;
         waiting.submitted.push_back(submitted);
         waiting.bytes = bytes;
-        let wake = waiting.idle;
-        waiting.idle = false;
-        drop(waiting);
-        if wake {
-            self.arrived.notify_one();
+        if is_due {
+            self.wake(waiting);
         }
         Ok(())
+    }
+
+    /// Wakes the committer thread if it is asleep and has work.
+    fn wake(&self, mut waiting: MutexGuard<'_, QueueState>) {
+        if waiting.idle && !waiting.submitted.is_empty() {
+            waiting.idle = false;
+            drop(waiting);
+            self.arrived.notify_one();
+        }
+    }
+}
+
+/// Ends a call to [`Committer::coalesce`], even after a panic.
+struct CoalesceGuard<'a>(&'a CommitQueue);
+
+impl Drop for CoalesceGuard<'_> {
+    fn drop(&mut self) {
+        let mut waiting = self.0.lock();
+        waiting.coalescing -= 1;
+        // Every call wakes the thread, so that overlapping calls cannot delay a set indefinitely.
+        self.0.wake(waiting);
     }
 }
 
@@ -156,6 +178,12 @@ impl Committer for CommitQueue {
         if let Err((done, error)) = self.enqueue(submitted) {
             complete(done, Err(error));
         }
+    }
+
+    fn coalesce(&self, submit: &dyn Fn()) {
+        self.lock().coalescing += 1;
+        let _guard = CoalesceGuard(self);
+        submit();
     }
 
     fn batch_in_flight(&self) -> Option<u64> {

@@ -180,3 +180,17 @@ fn trim_retried_alone_keeps_its_durability() {
         assert!(store.get(Family::Rows, b"a").unwrap().is_none());
     }
 }
+
+#[test]
+fn coalescing_delays_the_wakeup_only_for_deferred_sets() {
+    for (durability, stays_asleep) in [(Durability::Deferred, true), (Durability::Synced, false)] {
+        let queue = CommitQueue::default();
+        let (sender, _outcomes) = mpsc::channel();
+        queue.lock().idle = true;
+        queue.coalesce(&|| {
+            queue.submit(put("a"), durability, completion(&sender, 0));
+            assert_eq!(queue.lock().idle, stays_asleep);
+        });
+        assert!(!queue.lock().idle);
+    }
+}

@@ -104,6 +104,10 @@ impl Committer for CommitterThread {
         self.queue.submit(set, durability, done);
     }
 
+    fn coalesce(&self, submit: &dyn Fn()) {
+        self.queue.coalesce(submit);
+    }
+
     fn batch_in_flight(&self) -> Option<u64> {
         self.queue.batch_in_flight()
     }

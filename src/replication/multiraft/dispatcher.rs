@@ -235,9 +235,11 @@ impl GroupMachine for Dispatcher {
         drop(state);
         // Wake the partitions last, so that each replays its entries in one batch. A failed
         // partition checks its queue when it restarts.
-        for partition in idle {
-            self.handle(partition).send(PartitionMessage::Committed);
-        }
+        self.database.committer.coalesce(&|| {
+            for partition in &idle {
+                self.handle(*partition).send(PartitionMessage::Committed);
+            }
+        });
         Ok(())
     }
 

@@ -400,6 +400,12 @@ pub trait Committer: Send + Sync + 'static {
     fn batch_in_flight(&self) -> Option<u64> {
         None
     }
+
+    /// Calls `submit` once, and tries to write the deferred sets that it submits in one batch. The
+    /// sets are not atomic together. `submit` must be brief, and must not wait for a write.
+    fn coalesce(&self, submit: &dyn Fn()) {
+        submit();
+    }
 }
 
 /// Submits `set` and waits for the result.

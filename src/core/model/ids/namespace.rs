@@ -20,9 +20,26 @@ use crate::model::time::Hlc;
 ///
 /// Dropping a namespace starts a new *generation*, whose data is stored under the name followed by
 /// `@` and the timestamp of the drop (decision 0069). Clients and requests never use such names.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 #[serde(transparent)]
 pub struct Namespace(std::sync::Arc<str>);
+
+impl Ord for Namespace {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        // The rows of a batch share one allocation, and their IDs are compared many times.
+        if std::sync::Arc::ptr_eq(&self.0, &other.0) {
+            return std::cmp::Ordering::Equal;
+        }
+        self.0.cmp(&other.0)
+    }
+}
+
+impl PartialOrd for Namespace {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 /// System namespace that stores namespace configurations as ordinary replicated registers.
 const SYSTEM_NAMESPACE: &str = "_system";

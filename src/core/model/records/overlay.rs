@@ -10,7 +10,7 @@ mod preparation;
 mod read_limits;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
 
 use crate::inject_bug;
@@ -165,16 +165,14 @@ impl<'a, S: RowSource> Workspace<'a, S> {
     }
 
     fn row_entry(&mut self, id: &RowId) -> Result<&mut OverlayEntry<Row>, S::Error> {
-        if !self.overlay.rows.contains_key(id) {
-            let before = self.source.row(id)?;
-            self.read_bytes += before.as_ref().map_or(0, Row::stored_bytes);
-            let after = before.clone();
-            self.overlay
-                .rows
-                .insert(id.clone(), OverlayEntry { before, after });
-        }
-        let entry = self.overlay.rows.get_mut(id);
-        Ok(entry.expect("the row was inserted if it was missing"))
+        let vacant = match self.overlay.rows.entry(id.clone()) {
+            btree_map::Entry::Occupied(loaded) => return Ok(loaded.into_mut()),
+            btree_map::Entry::Vacant(vacant) => vacant,
+        };
+        let before = self.source.row(id)?;
+        self.read_bytes += before.as_ref().map_or(0, Row::stored_bytes);
+        let after = before.clone();
+        Ok(vacant.insert(OverlayEntry { before, after }))
     }
 
     /// Applies a commit to a partition that has the given lineage.
@@ -302,14 +300,13 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         record: &RecordId,
         stored: impl FnOnce(&S) -> Result<Option<Summary>, S::Error>,
     ) -> Result<&mut OverlayEntry<Summary>, S::Error> {
-        if !self.overlay.summaries.contains_key(record) {
-            let before = stored(self.source)?;
-            let after = before.clone();
-            let entry = OverlayEntry { before, after };
-            self.overlay.summaries.insert(record.clone(), entry);
-        }
-        let entry = self.overlay.summaries.get_mut(record);
-        Ok(entry.expect("the summary was inserted if it was missing"))
+        let vacant = match self.overlay.summaries.entry(record.clone()) {
+            btree_map::Entry::Occupied(loaded) => return Ok(loaded.into_mut()),
+            btree_map::Entry::Vacant(vacant) => vacant,
+        };
+        let before = stored(self.source)?;
+        let after = before.clone();
+        Ok(vacant.insert(OverlayEntry { before, after }))
     }
 
     /// Merges another region's row into the stored row using [`join`](rows::join()). Must be called

@@ -27,6 +27,8 @@ const THROTTLE: Throttle = Throttle::new(15);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
 /// Maximum pause between batches. A pause that suits a small store is too long once it has grown.
 const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
+/// Maximum number of times that a pass measures the store, which visits every segment.
+const SIZE_UPDATES_PER_PASS: u64 = 1000;
 
 /// Verifies one batch of chunks per run.
 #[derive(Clone)]
@@ -38,6 +40,8 @@ pub(crate) struct ChunkScrubber {
     interval: Duration,
     /// Survives a panic, because a pass takes weeks.
     cursor: Arc<Mutex<ChunkScrub>>,
+    /// Approximate number of batches in a pass.
+    batches: u64,
 }
 
 impl ChunkScrubber {
@@ -52,6 +56,7 @@ impl ChunkScrubber {
             database: node.database.clone(),
             peers: Arc::clone(&node.peers),
             interval,
+            batches: 0,
             cursor: Arc::new(Mutex::new(stored.ok().flatten().unwrap_or_default())),
         };
         supervisor.spawn_worker(Spec::new("scrubber"), schedule, move || scrubber.clone());
@@ -87,7 +92,10 @@ impl Worker for ChunkScrubber {
             after: page.next,
             verified_batches: page.next.map_or(0, |_| done),
         });
-        let batches = stored.usage().bytes / BATCH_BYTES + 1;
+        if done.is_multiple_of(self.batches / SIZE_UPDATES_PER_PASS + 1) {
+            self.batches = stored.usage().bytes / BATCH_BYTES + 1;
+        }
+        let batches = self.batches;
         activity.set_progress(done, Some(batches.max(done)));
         let pause = self.interval / u32::try_from(batches).unwrap_or(u32::MAX);
         let pause = pause.min(PAUSE_MAX).saturating_sub(started_at.elapsed());

@@ -135,9 +135,13 @@ impl Index {
         self.segments.lock().clone()
     }
 
+    pub(super) fn segment(&self, number: SegmentNumber) -> Option<SegmentUsage> {
+        self.segments.lock().get(&number).copied()
+    }
+
     /// Returns the usage of one segment, which is zero if the segment is not indexed.
     pub(super) fn usage_of(&self, number: SegmentNumber) -> SegmentUsage {
-        self.segments.lock().get(&number).copied().unwrap_or_default()
+        self.segment(number).unwrap_or_default()
     }
 
     /// Returns the cipher of a segment, or `None` if the segment is not encrypted. A segment that is

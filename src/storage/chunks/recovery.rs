@@ -167,7 +167,7 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
         tracing::warn!(file = %path.display(), "a chunk segment file has no valid header; it will not be appended to");
         return Ok(());
     }
-    let known = index.segments().get(&number).copied();
+    let known = index.segment(number);
     let size = file.metadata().map_err(failed)?.len();
     // The append may have ended before its fsync. A read-only disk rejects the call.
     let _ = file.sync_data();

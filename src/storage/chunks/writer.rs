@@ -144,7 +144,7 @@ impl SegmentWriter {
     /// reclaim the unused space in that segment.
     pub(super) fn seal_segment_if_mostly_unused(&mut self) -> Result<bool, StoreError> {
         self.recover()?;
-        let used = self.index.segments().get(&self.appender.newest).copied();
+        let used = self.index.segment(self.appender.newest);
         let should_seal = used.is_some_and(|used| {
             let unused = used.end.saturating_sub(used.record_bytes());
             let threshold = self.appender.segment_bytes / EARLY_SEAL_DIVISOR;
@@ -270,10 +270,7 @@ impl SegmentWriter {
             return Ok(false);
         };
         // A concurrent compaction may have truncated or deleted the file.
-        let is_longer = index
-            .segments()
-            .get(&segment)
-            .is_some_and(|used| used.end > offset);
+        let is_longer = index.segment(segment).is_some_and(|used| used.end > offset);
         let Some(path) = index
             .path(segment)
             .filter(|_| is_longer && self.appender.is_sealed(segment))
@@ -310,7 +307,7 @@ impl SegmentWriter {
     pub(super) fn wipe_segment(&mut self, number: SegmentNumber, live: &[Located]) -> Result<(), StoreError> {
         self.recover()?;
         let index = &self.index;
-        let Some((path, used)) = index.path(number).zip(index.segments().get(&number).copied()) else {
+        let Some((path, used)) = index.path(number).zip(index.segment(number)) else {
             return Ok(());
         };
         self.sync_index(number)?;
@@ -379,7 +376,7 @@ impl SegmentWriter {
     /// Deletes a sealed segment if it has no live chunks. Returns the number of bytes freed.
     pub(super) fn remove_segment(&mut self, number: SegmentNumber) -> Result<u64, StoreError> {
         self.recover()?;
-        let used = self.index.segments().get(&number).copied();
+        let used = self.index.segment(number);
         if !self.appender.is_sealed(number) || used.is_none_or(|used| used.chunks > 0) {
             return Ok(0);
         }

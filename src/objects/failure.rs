@@ -11,6 +11,7 @@ pub(super) fn chunk_failure(error: ChunkError) -> Failure {
             StoreError::DiskFull { .. }
             | StoreError::OutcomeUnknown { .. }
             | StoreError::Recovering { .. }
+            | StoreError::Remote(_)
             | StoreError::Overloaded { .. },
         ) => external(error),
         _ => error.into(),

@@ -66,7 +66,7 @@ impl Worker for PullWorker {
         if result.is_ok() && is_writable && self.searches.len() < SEARCHES_MAX {
             result = self.start_searches().await;
         }
-        let mut backlog = puller.chunks.backlog();
+        let backlog = puller.chunks.backlog();
         let cursor = backlog.scan_cursor(puller.clock.tick()).flatten();
         if let Err(error) = result {
             self.failed_at = cursor;

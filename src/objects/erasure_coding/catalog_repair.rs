@@ -101,6 +101,7 @@ async fn discard(orphans: &Orphans<'_>, keys: Vec<Vec<u8>>) -> Result<(), Reques
         "removing corrupt entries from the pack catalog"
     );
     region.commit(PackChange::Discard { catalog, keys }).await?;
+    region.conditions.losses.record();
     region.stats.sweeps.on_adopted();
     Ok(())
 }

@@ -224,8 +224,6 @@ pub(super) struct ShareKeeper {
     region: Arc<PackRegion>,
     /// The revision at which this node last dropped the slots of other nodes.
     pruned: Option<u64>,
-    /// The revision of the latest loss of a slot that this node has observed.
-    reset: Option<u64>,
     /// The totals when the rows of an unsharded catalog were last counted.
     counted: Option<CatalogTotals>,
     next_count: Instant,
@@ -236,7 +234,6 @@ impl ShareKeeper {
         Self {
             region,
             pruned: None,
-            reset: None,
             counted: None,
             next_count: Instant::now(),
         }
@@ -248,12 +245,6 @@ impl ShareKeeper {
         let Some(state) = region.slots().state()? else {
             return Ok(());
         };
-        let reset = state.resets.values().copied().max();
-        if std::mem::replace(&mut self.reset, reset) != reset {
-            // The chunks of a lost slot are unknown, so no queue contains them.
-            region.conditions.losses.record();
-            region.chunks.new_references.request_rescan();
-        }
         let owned = region.slots().owned_by(node)?;
         if self.pruned != Some(state.revision) {
             let dropped = write(region, move |slots, set| {

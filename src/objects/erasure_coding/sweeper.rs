@@ -207,7 +207,9 @@ impl ShardSweeper {
         if (ticket.is_requested || last_loss != self.rebuilt) && self.writer.region.is_member() {
             self.disks = None;
             repaired = Box::pin(catalog_repair::run(&Orphans::new(&self.writer, None))).await;
-            if repaired.is_ok() {
+            if repaired.is_ok() && last_loss != self.rebuilt {
+                // No queue contains the chunks whose catalog rows could not be restored.
+                self.writer.region.chunks.new_references.request_rescan();
                 self.rebuilt = last_loss;
             }
         }

@@ -332,7 +332,12 @@ impl Appender {
 
     /// Removes the batch whose file operation has ended. Returns `None` if it was abandoned.
     pub(super) fn take_in_flight(&mut self, number: SegmentNumber) -> Option<Batch> {
-        self.abandoned.retain(|(abandoned, _)| *abandoned != number);
+        for (_, disk) in self
+            .abandoned
+            .extract_if(.., |(abandoned, _)| *abandoned == number)
+        {
+            disk.on_hung_write_ended();
+        }
         let position = self.in_flight.iter().position(|batch| batch.segment == number)?;
         Some(self.in_flight.remove(position))
     }
@@ -426,7 +431,7 @@ impl Appender {
             return;
         }
         let mut batch = self.in_flight.remove(position);
-        batch.disk.on_write_error(&ErrorKind::TimedOut.into());
+        batch.disk.on_write_hung();
         for put in &mut batch.puts {
             put.has_timed_out = true;
         }

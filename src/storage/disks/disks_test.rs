@@ -209,3 +209,16 @@ fn deletion_is_not_confirmed_while_a_failed_disk_may_have_the_copy() {
     disks.delete_engine().unwrap();
     disks.confirm_deletion().unwrap();
 }
+
+#[tokio::test]
+async fn disk_is_not_healthy_while_a_write_hangs() {
+    let data = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a"]);
+    let disk = disks.all().pop().unwrap();
+    disk.on_write_hung();
+    disks.check().await;
+    assert_eq!(states(&disks), [DiskState::ReadOnly]);
+    disk.on_hung_write_ended();
+    disks.check().await;
+    assert_eq!(states(&disks), [DiskState::Healthy]);
+}

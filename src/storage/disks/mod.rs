@@ -69,6 +69,8 @@ struct Status {
     failure: Option<String>,
     /// The last write error, until a test write succeeds.
     write_error: Option<String>,
+    /// Number of writes that have timed out and not returned. They keep `write_error` set.
+    hung_writes: usize,
     /// The locked directory. Released after a failure, so that the volume can be unmounted.
     locked: Option<Arc<File>>,
 }
@@ -153,6 +155,16 @@ impl DataDisk {
         store_error(&self.path, error)
     }
 
+    /// Excludes the disk from further writes, at least until [`Self::on_hung_write_ended`].
+    pub(super) fn on_write_hung(&self) {
+        self.status.lock().hung_writes += 1;
+        self.on_write_error(&ErrorKind::TimedOut.into());
+    }
+
+    pub(super) fn on_hung_write_ended(&self) {
+        self.status.lock().hung_writes -= 1;
+    }
+
     fn measure(&self) -> io::Result<DiskSpace> {
         let volume = rustix::fs::statvfs(&self.path)?;
         let space = DiskSpace {
@@ -216,7 +228,12 @@ impl DataDisk {
             let has_failed = self.is_read_only();
             if self.is_readable() && (has_failed || checks.is_multiple_of(CHECKS_PER_WRITE)) {
                 match Marker::test_write(&self.path) {
-                    Ok(()) => self.status.lock().write_error = None,
+                    Ok(()) => {
+                        let mut status = self.status.lock();
+                        if status.hung_writes == 0 {
+                            status.write_error = None;
+                        }
+                    }
                     Err(error) if has_failed || error.kind() == ErrorKind::StorageFull => {}
                     Err(error) => drop(self.on_write_error(&error)),
                 }

@@ -9,7 +9,7 @@ import time
 
 from load import TIMEOUT_SECONDS, Failed
 from report import progress
-from systems import System
+from systems import ATOLL_CLUSTER, System
 
 # With the default scheme, three nodes would keep replicas and leave the pack catalog empty.
 PACKING = 'erasure_coding = "2+1"\n', "[storage]\npack_after_ms = 2000\npack_interval_ms = 2000\n"
@@ -38,7 +38,7 @@ class Region(System):
         self.settings = PACKING if is_packing else ("", "")
 
     def configure(self, new_nodes):
-        config = f'cluster = "bench"\n{self.settings[1]}[[region]]\nid = "r"\n{self.settings[0]}'
+        config = f'{ATOLL_CLUSTER}{self.settings[1]}[[region]]\nid = "r"\n{self.settings[0]}'
         for node, (port, s3) in enumerate(zip(self.ports, self.s3_ports)):
             config += f'[[region.node]]\nid = "n{node}"\nhttp = "127.0.0.1:{port}"\nquic = "127.0.0.1:{port}"\ns3 = "127.0.0.1:{s3}"\n'
         (self.directory / "regions.toml").write_text(config)

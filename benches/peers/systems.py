@@ -18,6 +18,8 @@ from page_cache import PageCache
 STARTUP_SECONDS = 40
 # Bounds the wait for background work, such as compaction, before a measurement.
 SETTLE_SECONDS = 2
+# `atoll serve DIR` creates clusters with this partition count.
+ATOLL_CLUSTER = 'cluster = "bench"\npartitions = 128\n'
 
 
 class System(contextlib.ExitStack):
@@ -118,7 +120,7 @@ class Atoll(System):
 
     def start(self):
         http, s3 = self.ports, self.reserve_ports(self.nodes)
-        config = 'cluster = "bench"\n[[region]]\nid = "r"\n'
+        config = ATOLL_CLUSTER + '[[region]]\nid = "r"\n'
         self.run("atoll certs init --cluster bench --dir certs")
         self.run("atoll key init --dir certs")
         for node, port in enumerate(http):

@@ -106,17 +106,18 @@ impl Region {
         for size in sizes(nodes) {
             self.grow_to(size)?;
             self.check_records()?;
-            self.measure(&size.to_string())?;
+            self.measure(&size.to_string());
         }
         let lost = self.members.pop().expect("the region has members");
         self.world.crash(lost, 0);
         let failover = self.wait_for(|region| region.check_replaced(lost))?;
         self.check_records()?;
         self.advance(DISCONNECT_DELAY);
-        self.measure(&format!("{nodes}, one down"))?;
+        self.measure(&format!("{nodes}, one down"));
         println!("\nAll nodes routed to the new leaders within {failover:?} of the crash.");
         if failover > FAILOVER_MAX {
-            return Err(format!("the failover took longer than {FAILOVER_MAX:?}"));
+            let detail = format!("the failover took longer than {FAILOVER_MAX:?}");
+            self.world.recorder().report_violation("growth", detail);
         }
         self.world.set_membership(lost, Membership::Spare);
         self.change_node(lost, "remove")?;
@@ -238,7 +239,7 @@ impl Region {
     }
 
     /// Prints one row for the idle region, and checks the limits.
-    fn measure(&mut self, label: &str) -> Result<(), String> {
+    fn measure(&mut self, label: &str) {
         let totals = |world: &World| [world.fabric().sent_frames(), world.fabric().sent_bytes()];
         let before = totals(&self.world);
         self.advance(WINDOW);
@@ -275,12 +276,12 @@ impl Region {
             || messages_max > MESSAGES_PER_SECOND_MAX
             || bytes_max > BYTES_PER_SECOND_MAX
         {
-            return Err(format!(
-                "a node exceeds {GROUPS_HELD_MAX} groups, {MESSAGES_PER_SECOND_MAX} messages/s or \
-                 {BYTES_PER_SECOND_MAX} bytes/s"
-            ));
+            let detail = format!(
+                "in row {label}, a node exceeds {GROUPS_HELD_MAX} groups, {MESSAGES_PER_SECOND_MAX} \
+                 messages/s or {BYTES_PER_SECOND_MAX} bytes/s"
+            );
+            self.world.recorder().report_violation("growth", detail);
         }
-        Ok(())
     }
 
     /// Sends a request to the first node, and returns the body of a successful response.

@@ -228,7 +228,7 @@ impl Cluster {
             regions: REGIONS.len(),
             nodes: None,
             replication_factor: None,
-            // Sixteen partitions exercise the same behavior as the default of 64.
+            // Sixteen partitions exercise the same behavior as the default count.
             partitions: 16,
             tables: "",
             name: None,

@@ -35,6 +35,9 @@ const CATCH_UP_RETRY: RetryPolicy = RetryPolicy::every(Duration::from_secs(1));
 /// Timeout for querying the region's members. The queried node may need to contact the leader.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Mean number of routine membership checks that the leader serves per check interval.
+const CHECKS_PER_INTERVAL: usize = 10;
+
 /// Overall timeout for a node change, including retries.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(25);
 
@@ -219,6 +222,21 @@ impl NodeMembership {
             return GroupResponse::NotLeader(self.groups.leader(SYSTEM_PARTITION));
         }
         GroupResponse::Members(members)
+    }
+
+    /// Returns the factor by which membership checks may be slowed. Each response lists all members,
+    /// so a large region spaces out the checks while the leader's heartbeats list this node.
+    pub(super) fn check_slowdown(&self) -> u64 {
+        let now = self.consensus.now();
+        let leader = self.groups.leader(SYSTEM_PARTITION);
+        let state = self.consensus.lock();
+        let leader = leader.and_then(|node| state.member(node));
+        let is_listed = leader.is_some_and(|leader| state.liveness.is_mutually_reachable(now, leader));
+        if is_listed && self.groups.expelled().is_none() {
+            state.plan.members().len().div_ceil(CHECKS_PER_INTERVAL) as u64
+        } else {
+            1
+        }
     }
 
     /// Checks whether this node is still a member of the region. The check is needed because a node

@@ -398,6 +398,43 @@ mod tests {
     }
 
     #[test]
+    fn heartbeats_per_node_are_bounded_among_100_nodes() {
+        let ids: Vec<MemberId> = (0..100).map(|number| member(&format!("n{number}"))).collect();
+        let plan = MembershipPlan::new(
+            Layout::new(
+                PartitionCount::new(128).unwrap(),
+                SplitLevel::for_nodes(ids.len()),
+            ),
+            ReplicationFactor::for_region(None, 3).unwrap(),
+            ids.iter().map(|id| (*id, NodeRole::Active)).collect(),
+            &BTreeMap::new(),
+        );
+        for &local in ids.iter().step_by(10).chain(plan.order(REGION_GROUP)) {
+            let mut state = State::new(Tick::default(), local, plan.clone(), Hlc::ZERO);
+            let mut partners = BTreeSet::new();
+            for group in state.groups_mut() {
+                let replicas = plan.replicas(group.id());
+                let voters = plan.order(group.id());
+                if replicas.contains(&local) {
+                    group.members.nodes = replicas.iter().map(|id| (*id, NodeRole::Active)).collect();
+                    group.voters = Voters::new(voters.iter().copied().collect());
+                }
+                if voters.contains(&local) {
+                    partners.extend(voters.iter().copied());
+                }
+            }
+            let frequent: BTreeSet<MemberId> = ids
+                .iter()
+                .copied()
+                .filter(|peer| state.pace(peer.node).pause_ms == 0)
+                .collect();
+            assert!(frequent.is_superset(&partners));
+            // The node itself, and two other voters in each of up to five groups.
+            assert!(frequent.len() <= 11 + GOSSIP_DEGREE, "{frequent:?}");
+        }
+    }
+
+    #[test]
     fn leader_that_does_not_split_delays_elections_only_briefly() {
         let (mut state, parent, child) = before_split();
         let now = Tick::default();

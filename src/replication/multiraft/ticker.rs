@@ -50,7 +50,10 @@ impl Worker for Ticker {
         self.leaders.publish_spare_replicas();
         self.membership.check_fence();
         self.rounds += 1;
-        if self.rounds.is_multiple_of(MEMBERSHIP_ROUNDS) {
+        if self
+            .rounds
+            .is_multiple_of(MEMBERSHIP_ROUNDS * self.membership.check_slowdown())
+        {
             let membership = Arc::clone(&self.membership);
             activity.spawn(async move { membership.check_membership().await });
         }

@@ -379,8 +379,12 @@ async fn manifest_stored_by_failed_write_keeps_its_references() {
         Arc::<ManualClock>::clone(&fixture.clock),
         GRACE,
     );
-    // This put creates the segment file.
-    let (chunk, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
+    // This put creates the segment file. It bypasses the committer, which would arm the failure.
+    let chunk = chunks
+        .stored()
+        .put(Bytes::from_static(b"a").into())
+        .await
+        .unwrap();
     let manifest = encode_manifest(&[chunk]);
     let id = ChunkId::in_default_scope(&manifest);
     assert!(chunks.put(manifest.into()).await.is_err());

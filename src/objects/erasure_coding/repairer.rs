@@ -86,6 +86,7 @@ fn diagnose(
 struct StripeSummary {
     by_redundancy: BTreeMap<u8, u64>,
     degraded: u64,
+    missing_shards: u64,
 }
 
 impl Summary for StripeSummary {
@@ -94,6 +95,7 @@ impl Summary for StripeSummary {
             *self.by_redundancy.entry(*redundancy).or_default() += count;
         }
         self.degraded += other.degraded;
+        self.missing_shards += other.missing_shards;
     }
 }
 
@@ -128,7 +130,10 @@ impl Findings {
                 .shards
                 .iter()
                 .filter(|shard| states.get(&shard.id) == Some(&ShardState::Missing));
-            self.incomplete.extend(missing.map(|shard| shard.node));
+            for shard in missing {
+                self.incomplete.insert(shard.node);
+                visit.summary.missing_shards += 1;
+            }
         }
         if let Some(priority) = priority {
             visit.repeat();
@@ -159,6 +164,7 @@ pub(crate) struct Repairer {
     suspects: BTreeSet<NodeId>,
     /// The nodes that were missing a shard in the last run.
     incomplete: BTreeSet<NodeId>,
+    missing_shards: u64,
 }
 
 impl Repairer {
@@ -175,6 +181,7 @@ impl Repairer {
             view: None,
             suspects: BTreeSet::new(),
             incomplete: BTreeSet::new(),
+            missing_shards: 0,
         }
     }
 
@@ -247,9 +254,10 @@ impl Repairer {
         let total = self.agenda.finish_run();
         let mut tally = region.stats.tally.lock();
         // No store counts a file that has disappeared.
-        if !self.incomplete.is_empty() && total.degraded > tally.health.degraded {
+        if total.missing_shards > self.missing_shards || !self.suspects.is_empty() {
             region.conditions.losses.record();
         }
+        self.missing_shards = total.missing_shards;
         tally.health.by_redundancy = total.by_redundancy;
         tally.health.degraded = total.degraded;
         tally.health.queued = findings.queue.len() as u64;

@@ -10,7 +10,7 @@ use atoll_core::model::partitions::{DigestSum, RowHasher};
 use atoll_core::model::records::RecordType;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 
-use crate::harness::{TestCluster, until};
+use crate::harness::{ClusterNode, TestCluster, until};
 
 #[tokio::test(start_paused = true)]
 async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
@@ -59,18 +59,18 @@ async fn restarted_scrubber_continues_its_round() {
 
 #[tokio::test(start_paused = true)]
 async fn node_that_restarts_often_completes_its_round() {
-    let builder = TestCluster::builder().region("us", 1).partitions(4);
-    let mut cluster = builder
-        .tables("[storage]\nscrub_interval_ms = 8000")
-        .start()
-        .await;
+    let builder = TestCluster::single_node().tables("[storage]\nscrub_interval_ms = 8000");
+    let config = builder.config();
+    let mut node = builder.start_isolated().await;
     for _ in 0..4 {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        cluster.stop_node("us-1").await;
-        cluster.start_nodes(&["us-1"]).await;
+        let id = node.id;
+        let disk = node.disk.clone();
+        node.shut_down(Duration::from_secs(1)).await;
+        let ports = disk.ports(None);
+        node = ClusterNode::start(&config, id, disk, ports).await;
     }
-    assert!(cluster[0].handles().scrub.progress().ended_at.is_some());
-    cluster.stop().await;
+    assert!(node.handles().scrub.progress().ended_at.is_some());
 }
 
 /// Deletes all object rows and adjusts the digest, so that only a comparison detects the loss.

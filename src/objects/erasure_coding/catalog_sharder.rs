@@ -20,6 +20,7 @@ use atoll_runtime::env::Entropy;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use tokio::time::Instant;
 
+use crate::erasure_coding::catalog_share::assignment;
 use crate::erasure_coding::layout::{Outages, staying_nodes};
 use crate::erasure_coding::region::{PackRegion, propose_to};
 
@@ -237,9 +238,13 @@ impl Sharder {
 
     async fn advance(&mut self, state: &ShardingState) -> Result<Next, RequestError> {
         let revision = state.revision;
-        let actual = self.region.slots().all_owners()?;
         self.update_intended(state.parity)?;
-        if actual.is_empty() || (actual == self.intended && self.is_idle(state).await?) {
+        let is_assigned = assignment(&self.region)?.owners == self.intended;
+        if is_assigned && self.is_idle(state).await? {
+            return Ok(Next::Scheduled);
+        }
+        let actual = self.region.slots().all_owners()?;
+        if actual.is_empty() {
             return Ok(Next::Scheduled);
         }
         self.idle = None;

@@ -37,6 +37,39 @@ pub(crate) struct ShareState {
     writing: Mutex<()>,
     /// Notified when the owners of slots may have changed.
     changed: Notify,
+    /// The result of [`assignment`], and the state for which it was decoded.
+    assignment: parking_lot::Mutex<Option<(Option<ShardingState>, Arc<Assignment>)>>,
+}
+
+/// The owners of all slots.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Assignment {
+    /// Empty if every node stores the whole catalog.
+    pub(super) owners: Vec<Vec<NodeId>>,
+    /// The slots of this node.
+    pub(super) owned: SlotSet,
+}
+
+/// Returns the cached owners, for scheduling. Decisions that drop rows must read the store.
+pub(super) fn assignment(region: &PackRegion) -> Result<Arc<Assignment>, ReadError> {
+    let state = region.slots().state()?;
+    let mut cached = region.share.assignment.lock();
+    if let Some((_, assignment)) = cached.as_ref().filter(|(cached_for, _)| *cached_for == state) {
+        return Ok(Arc::clone(assignment));
+    }
+    let owners = region.slots().all_owners()?;
+    let mut owned = SlotSet::ALL;
+    for (slot, nodes) in (0..=u8::MAX).zip(&owners) {
+        if !nodes.contains(&region.identity.node) {
+            owned.remove(slot);
+        }
+    }
+    let assignment = Arc::new(Assignment { owners, owned });
+    // A snapshot may have replaced the state during the read.
+    if region.slots().state()? == state {
+        *cached = Some((state, Arc::clone(&assignment)));
+    }
+    Ok(assignment)
 }
 
 /// The progress of a set of queries.
@@ -245,7 +278,7 @@ impl ShareKeeper {
         let Some(state) = region.slots().state()? else {
             return Ok(());
         };
-        let owned = region.slots().owned_by(node)?;
+        let owned = assignment(region)?.owned;
         if self.pruned != Some(state.revision) {
             let dropped = write(region, move |slots, set| {
                 let owned = slots.owned_by(node)?;

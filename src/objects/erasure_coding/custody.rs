@@ -1,12 +1,14 @@
 //! Assigns packs to their custodians, and loads the packs on a custodian's agenda.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{DiskState, Pack, PackId, ShardHealth, StorageReport, weighted_score};
 use atoll_core::model::{RequestError, limits};
 
 use crate::erasure_coding::agenda::{Agenda, Step, Summary};
+use crate::erasure_coding::catalog_share::{Assignment, assignment};
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::region::PackRegion;
 
@@ -15,8 +17,7 @@ use crate::erasure_coding::region::PackRegion;
 pub(super) struct Custody {
     local: NodeId,
     reachable: Vec<NodeId>,
-    /// The owners of each catalog slot. Empty if every node stores the whole catalog.
-    owners: Vec<Vec<NodeId>>,
+    slots: Arc<Assignment>,
 }
 
 impl Custody {
@@ -27,13 +28,13 @@ impl Custody {
             local: region.identity.node,
             reachable,
             // While the owners are unreadable, scans of the catalog fail too.
-            owners: region.slots().all_owners().unwrap_or_default(),
+            slots: assignment(region).unwrap_or_default(),
         }
     }
 
     pub(super) fn custodian(&self, pack: PackId) -> Option<NodeId> {
         let score = |node: &NodeId| weighted_score(pack.0, node.as_str().as_bytes(), 1);
-        let owners = self.owners.get(usize::from(pack.bucket()));
+        let owners = self.slots.owners.get(usize::from(pack.bucket()));
         self.reachable
             .iter()
             .copied()
@@ -42,9 +43,7 @@ impl Custody {
     }
 
     fn owns(&self, slot: u8) -> bool {
-        self.owners
-            .get(usize::from(slot))
-            .is_none_or(|owners| owners.contains(&self.local))
+        self.slots.owned.contains(slot)
     }
 
     pub(super) fn is_local(&self, pack: PackId) -> bool {

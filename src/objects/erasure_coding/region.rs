@@ -158,9 +158,9 @@ impl PackRegion {
         after: &mut Option<PackId>,
     ) -> Result<Option<Vec<Pack>>, RequestError> {
         let cursor = *after;
-        let node = self.identity.node;
+        let owned = catalog_share::assignment(self).map_err(catalog_error)?.owned;
         let page = self
-            .catalog(move |catalog| catalog.page_in(catalog.slots().owned_by(node)?, cursor))
+            .catalog(move |catalog| catalog.page_in(owned, cursor))
             .await?;
         *after = page.last().map(|pack| pack.id);
         Ok(after.map(|_| page))

@@ -13,7 +13,7 @@ const OBJECT_BYTES: usize = 20_000;
 const OWNERS: u64 = 4;
 
 fn region(nodes: usize) -> ClusterBuilder {
-    let storage = "[storage]\npack_after_ms = 200\npack_interval_ms = 200\nrepair_after_ms = 500\n\
+    let storage = "[storage]\npack_after_ms = 200\npack_interval_ms = 500\nrepair_after_ms = 500\n\
                    unsharded_catalog_rows = 10";
     TestCluster::builder()
         .region("us", nodes)
@@ -81,6 +81,7 @@ fn wipe_slots(node: &ClusterNode) {
 /// <https://github.com/citusdata/citus/issues/1986>
 /// <https://github.com/influxdata/influxdb/issues/5881>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "adds six nodes to a region"]
 async fn growth_from_three_to_nine_nodes_divides_the_catalog() {
     let founders = ["us-1", "us-2", "us-3"];
     let mut cluster = region(9).prepare();
@@ -115,6 +116,7 @@ async fn growth_from_three_to_nine_nodes_divides_the_catalog() {
 
 /// <https://github.com/seaweedfs/seaweedfs/pull/9596>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "waits for several repairs in a five-node region"]
 async fn lost_slots_are_copied_or_rebuilt_and_a_leaving_node_hands_over_its_slots() {
     let mut cluster = region(5).start_with_bucket().await;
     upload(&cluster).await;

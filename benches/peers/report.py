@@ -124,7 +124,8 @@ def conditions(results):
     method = f"the median of {rounds} runs" if rounds > 1 else "one run"
     text = (
         f"Measured on {results['date']} with {results['machine']}. Each value is {method} of {results['seconds']:g} s, on a store that was "
-        f"loaded with {results['loaded_mib']:,} MiB of objects or {results['loaded_records']:,} records and has {results['cache_mib']} MiB of page cache per node."
+        f"loaded with {results['loaded_mib']:,} MiB of objects or {results['loaded_records']:,} records and has {results['cache_mib']} MiB of page cache per node. "
+        "Valkey keeps all data in memory."
     )
     for kind in SYSTEMS.values():
         supported = [name for name, workload in WORKLOADS.items() if kind.supports(workload)]

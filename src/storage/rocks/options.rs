@@ -205,9 +205,9 @@ impl Resources {
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(0.02);
         }
-        if matches!(family, Family::Names | Family::Search) {
-            // Compact files with long runs of deletion markers, which listings would have to skip.
-            // This also covers a namespace that is only a small part of the family.
+        if matches!(family, Family::Names | Family::Search | Family::Chunks) {
+            // Compact files with long runs of deletion markers, which listings and chunk queues would
+            // have to skip. This also covers a namespace that is only a small part of the family.
             options.add_compact_on_deletion_collector_factory(4096, 4000, 0.0);
         }
         let mut table = self.table();

@@ -9,6 +9,7 @@ use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::durability::{DurabilityState, Tally};
 use atoll_core::model::health::{Condition, Subject};
 use atoll_core::model::ids::NodeId;
+use atoll_runtime::env::Clock as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -235,8 +236,11 @@ impl DurabilityReport {
         self.age_ms = self.age_ms.max(age_ms);
         // A survey that counted copies that have been lost since proves nothing.
         let down = checker.groups.unreachable_nodes().suspected;
+        let now = checker.clock.tick();
+        // Removing a failed node ends its suspicion, but must not make the survey valid again.
+        let is_down = |node: &NodeId| down.contains(node) || checker.nodes.has_expired_heartbeat(node, now);
         let is_current =
-            survey.result.nodes.is_disjoint(&down) && checker.losses_since(survey.started_at).is_empty();
+            !survey.result.nodes.iter().any(is_down) && checker.losses_since(survey.started_at).is_empty();
         let best = if is_current {
             DurabilityState::Complete
         } else {

@@ -17,7 +17,7 @@ pub enum NodeReachability {
     Up,
     /// The node has been unreachable long enough for its partitions to fail over.
     Suspected,
-    /// No heartbeat has arrived from the node since the observing node started.
+    /// The node sends no heartbeats but is not suspected, for example because it is not a member.
     Unknown,
 }
 
@@ -127,8 +127,8 @@ fn nodes(
         node: view.node,
         reach: match view.last_seen_at {
             _ if failures.suspected.contains(&view.node) => NodeReachability::Suspected,
-            None => NodeReachability::Unknown,
-            Some(_) => NodeReachability::Up,
+            Some(_) if !table.has_expired_heartbeat(&view.node, now) => NodeReachability::Up,
+            _ => NodeReachability::Unknown,
         },
         silent_ms: view.last_seen_at.map(|seen_at| now.millis_since(seen_at)),
         partitions_led: partitions_led(view.node),

@@ -206,6 +206,13 @@ impl NodeTable {
         Some(inner.view(*node, now))
     }
 
+    /// Returns whether a node's last heartbeat is older than any pause allows. Unlike suspicion, this
+    /// persists after the node's removal, even if the node reconnects with an empty data directory.
+    pub(crate) fn has_expired_heartbeat(&self, node: &NodeId, now: Tick) -> bool {
+        let last_seen_at = self.lock(node).and_then(|inner| inner.last_seen_at);
+        last_seen_at.is_some_and(|at| now.millis_since(at) > SAMPLE_AGE_MS_MAX)
+    }
+
     /// Returns whether a node has stopped sending heartbeats since it connected. The connection to
     /// a crashed node stays open for much longer. A node that waits to be added sends no heartbeats.
     pub fn is_unresponsive(&self, node: &NodeId, now: Tick) -> bool {

@@ -589,7 +589,7 @@ impl Compactor {
             }
         }
         let is_deleted = self.delete(&pack).await?;
-        Ok(if is_deleted {
+        Ok(if is_deleted && !self.region.slots().is_purging(pack.id)? {
             Remainder::Nothing
         } else {
             Remainder::Removable

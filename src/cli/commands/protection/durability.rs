@@ -129,8 +129,22 @@ pub(crate) async fn wait_until_rebuilt(client: &Client) -> Result<RedundancyRepo
     let mut poller = Poller::new(PollPace::Adaptive);
     let mut fewest_remote = u64::MAX;
     let mut fetched_at = Instant::now();
+    let mut responded_at = Instant::now();
     loop {
-        let surveyed = with_spinner(client.survey_durability()).await.map_err(|error| {
+        let response = with_spinner(client.survey_durability()).await;
+        // Surveys fail until the catalog slots of lost nodes have new owners.
+        if let Err(error) = &response
+            && is_transient(error)
+            && responded_at.elapsed() < RETRY_PERIOD
+        {
+            let message = format!("waiting for a survey: {}", error.reason());
+            poller
+                .report_and_pause(text::escape_lines(&message).into_owned())
+                .await;
+            continue;
+        }
+        responded_at = Instant::now();
+        let surveyed = response.map_err(|error| {
             CliError::Input(format!(
                 "the membership has changed, but this endpoint cannot confirm that the data is rebuilt \
                  ({}): run `atoll node check` against an upgraded member before you stop any node",

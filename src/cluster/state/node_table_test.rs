@@ -230,3 +230,13 @@ fn handshake_notifies_subscribers() {
     table.set_outbound(&introduction("n2"), stub_connection());
     assert!(handshakes.changed().now_or_never().is_some());
 }
+
+#[test]
+fn expired_heartbeat_outlasts_a_new_handshake() {
+    let table = table();
+    table.on_heartbeat(&node(), at(0), heartbeat(1, &[]));
+    let longest_gap = HEARTBEAT_INTERVAL_MS + HEARTBEAT_PAUSE_MS_MAX;
+    assert!(!table.has_expired_heartbeat(&node(), at(longest_gap)));
+    table.set_outbound(&introduction("n2"), stub_connection());
+    assert!(table.has_expired_heartbeat(&node(), at(2 * longest_gap)));
+}

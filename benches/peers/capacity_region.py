@@ -11,8 +11,9 @@ from load import TIMEOUT_SECONDS, Failed
 from report import progress
 from systems import ATOLL_CLUSTER, System
 
-# With the default scheme, three nodes would keep replicas and leave the pack catalog empty.
-PACKING = 'erasure_coding = "2+1"\n', "[storage]\npack_after_ms = 2000\npack_interval_ms = 2000\n"
+# With the default scheme, three nodes would keep replicas and leave the pack catalog empty. The
+# catalog is sharded at any size, so that a small `--scale` passes the same checks.
+PACKING = 'erasure_coding = "2+1"\n', "[storage]\npack_after_ms = 2000\npack_interval_ms = 2000\nunsharded_catalog_rows = 0\n"
 PROGRESS_SECONDS = 15
 # The properties of an SST file are within this distance of its end.
 SST_TAIL_BYTES = 16384

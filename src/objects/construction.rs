@@ -104,7 +104,6 @@ impl ObjectLayer {
             replicator: Arc::clone(&self.chunk_replicator),
             replicas: Arc::clone(&replicas),
             failed: Arc::clone(&self.failed_uploads),
-            entropy: Arc::clone(&node.entropy),
             reservations: Reservations::new(
                 Arc::clone(&self.coordinator.executor),
                 Arc::clone(&node.namespaces),

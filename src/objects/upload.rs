@@ -32,10 +32,6 @@ use crate::reservation::{Reservations, UploadDestination, UploadKind, UploadRese
 /// Maximum time that an upload waits for a permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Prototype: number of chunks per stripe that an upload encodes itself, bypassing the replicas.
-static DIRECT_STRIPE_CHUNKS: std::sync::LazyLock<Option<usize>> =
-    std::sync::LazyLock::new(|| std::env::var("ATOLL_PROTOTYPE_STRIPE_CHUNKS").ok()?.parse().ok());
-
 /// Uploaded object data, either inline or in chunks that are durable on a majority of the
 /// partition's replicas. The chunks are pinned until this value is dropped, and then retained for
 /// the grace period.
@@ -97,7 +93,6 @@ pub(crate) struct Uploader {
     pub(crate) replicas: Arc<ChunkReplicas>,
     pub(crate) reservations: Reservations,
     pub(crate) failed: Arc<FailedUploads>,
-    pub(crate) entropy: Arc<dyn atoll_runtime::env::Entropy>,
 }
 
 impl Uploader {
@@ -258,8 +253,6 @@ struct Upload<'a> {
     extents: Vec<Extent>,
     pins: Vec<ChunkPin>,
     guard: Box<UploadGuard>,
-    stripe: Vec<Chunk>,
-    stripes: tokio::task::JoinSet<Result<bool, RequestError>>,
     /// In-flight chunk writes and their lengths, in the order of the object's data. These chunks
     /// follow the completed chunks in `extents`.
     in_flight: VecDeque<(u32, BoxFuture<'static, Result<ChunkId, RequestError>>)>,
@@ -280,8 +273,6 @@ impl<'a> Upload<'a> {
             extents: Vec::new(),
             pins: Vec::new(),
             in_flight: VecDeque::new(),
-            stripe: Vec::new(),
-            stripes: tokio::task::JoinSet::new(),
         }
     }
 
@@ -305,15 +296,6 @@ impl<'a> Upload<'a> {
 
     async fn store(&mut self, bytes: Bytes) -> Result<(), RequestError> {
         let len = u32::try_from(bytes.len()).expect("a chunk is at most 1 MiB");
-        if let Some(count) = *DIRECT_STRIPE_CHUNKS {
-            let chunk = self.pinned(bytes);
-            self.extents.push(Extent::Chunk(ChunkRef { id: chunk.id(), len }));
-            self.stripe.push(chunk);
-            if self.stripe.len() >= count {
-                self.write_stripe(2).await?;
-            }
-            return Ok(());
-        }
         let held_permit = self.next_permit().await?;
         let chunk = self.pinned(bytes);
         let stored = self
@@ -356,32 +338,8 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Starts to write the gathered chunks as a pack, and waits until few packs are in flight.
-    async fn write_stripe(&mut self, in_flight_max: usize) -> Result<(), RequestError> {
-        if !self.stripe.is_empty() {
-            let local = &self.uploader.replicator.local_chunks;
-            let writer = crate::erasure_coding::writer::PackWriter::new(
-                Arc::clone(&local.packs),
-                Arc::clone(&local.quotas),
-                Arc::clone(&self.uploader.entropy),
-            );
-            let chunks = std::mem::take(&mut self.stripe);
-            let tier = atoll_core::model::objects::Tier::Hot;
-            self.stripes
-                .spawn(async move { Box::pin(writer.write_chunks(tier, chunks)).await });
-        }
-        while self.stripes.len() > in_flight_max {
-            let written = self.stripes.join_next().await.and_then(Result::ok);
-            if !written.unwrap_or(Ok(false))? {
-                return Err(RequestError::unavailable("the stripe was aborted"));
-            }
-        }
-        Ok(())
-    }
-
     /// Waits until all in-flight chunks are durable.
     async fn flush(&mut self) -> Result<(), RequestError> {
-        self.write_stripe(0).await?;
         while !self.in_flight.is_empty() {
             self.flush_oldest().await?;
         }

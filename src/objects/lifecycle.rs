@@ -315,7 +315,7 @@ impl Lifecycle {
         let rules = self.rules(&config.bucket.clone().unwrap_or_default())?;
         match walk.phase {
             _ if walk.is_at_objects() && !self.applies_to_objects(&config, &rules) => {
-                walk.phase = Phase::Done
+                walk.phase = Phase::Done;
             }
             // The previous release would change objects without updating the indexes.
             Phase::CheckIndexes if self.expirer.peers.levels.active() < FeatureLevel::V3 => {

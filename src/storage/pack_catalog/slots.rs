@@ -350,7 +350,7 @@ mod tests {
             apply(PackChange::Shard {
                 revision: revision(),
                 step,
-            })
+            });
         };
         let seal = || {
             let rows = slots.next_batch(None).unwrap().rows;

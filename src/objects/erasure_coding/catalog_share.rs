@@ -8,6 +8,7 @@ use std::time::Duration;
 use atoll_cluster::rpc::calls;
 use atoll_core::format::keys::packs as keys;
 use atoll_core::format::packs::encode;
+use atoll_core::model::durability::{Check, Intent};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{CatalogTotals, ShardingState, SlotCopy, SlotPage, SlotQuery, SlotSet};
 use atoll_core::model::{RequestError, limits};
@@ -169,6 +170,45 @@ async fn query_node(
     }
     fetch.remaining.extend(queries);
     fetch
+}
+
+/// Returns the reason against an operation that may remove the last readable copy of a slot.
+pub async fn check_catalog_slots(region: &PackRegion, check: &Check) -> Result<Option<String>, RequestError> {
+    let Some(state) = region.slots().state()? else {
+        return Ok(None);
+    };
+    let reachable = region.reachable();
+    // A running node that is retired hands over its slots first.
+    let remains = |node: &NodeId| {
+        reachable.contains(node) && matches!(check.intent_for(*node), None | Some(Intent::Retire))
+    };
+    let mut unconfirmed = SlotSet::default();
+    let mut by_node = BTreeMap::<NodeId, Vec<SlotQuery>>::new();
+    for (slot, owners) in (0..=u8::MAX).zip(region.slots().all_owners()?) {
+        if state.used.contains(slot) && owners.iter().any(|node| check.intent_for(*node).is_some()) {
+            unconfirmed.insert(slot);
+            for node in owners.into_iter().filter(remains) {
+                // Only a complete and current copy returns a result, even for an absent key.
+                let from = keys::sharded_range().from;
+                by_node.entry(node).or_default().push(SlotQuery {
+                    slot,
+                    from,
+                    until: None,
+                });
+            }
+        }
+    }
+    let mut requests = Vec::new();
+    for (node, queries) in by_node {
+        requests.push(query_node(region, node, state.version.number, queries, TIMEOUT));
+    }
+    for response in join_all(requests).await {
+        for (query, _) in response.done {
+            unconfirmed.remove(query.slot);
+        }
+    }
+    let count = unconfirmed.slots().count();
+    Ok((count > 0).then(|| format!("{count} slots of the pack catalog would have no reachable copy")))
 }
 
 /// Changes this node's slots durably. `prepare` observes all earlier changes, even canceled ones.

@@ -21,7 +21,7 @@ use atoll_core::model::health::{Condition, Subject};
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::objects::DiskState;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
-use atoll_objects::erasure_coding::PackRegion;
+use atoll_objects::erasure_coding::{PackRegion, check_catalog_slots};
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
@@ -99,6 +99,9 @@ impl DurabilitySurveyor {
                             result: Arc::clone(&result),
                             started_at,
                         });
+                        if let Some(check) = &check {
+                            reasons.extend(Box::pin(check_catalog_slots(&self.pack_region, check)).await?);
+                        }
                         if check
                             .as_ref()
                             .is_some_and(|check| self.relies_on_other_regions(check, &result))

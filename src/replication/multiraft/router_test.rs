@@ -141,7 +141,7 @@ async fn listing_sends_one_request_per_group_and_repeats_omitted_partitions() {
         let partitions = Vec::from_iter(groups.layout().group_of(PartitionId(1)).partitions());
         for partition in &partitions {
             groups.update(*partition, |view| {
-                view.leader = Some(("us-2".parse().unwrap(), Term(1)))
+                view.leader = Some(("us-2".parse().unwrap(), Term(1)));
             });
         }
         let mut reads = caller.reads();

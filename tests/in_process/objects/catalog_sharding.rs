@@ -99,7 +99,7 @@ async fn growth_from_three_to_nine_nodes_divides_the_catalog() {
     for number in 4..=9 {
         cluster
             .add_node(&format!("us-{number}"), async |cluster: &TestCluster| {
-                assert_readable(&cluster[0]).await
+                assert_readable(&cluster[0]).await;
             })
             .await;
     }

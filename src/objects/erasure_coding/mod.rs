@@ -4,6 +4,7 @@
 //! pack, and its replicas are released.
 //!
 //! - `region` commits catalog changes, and sends and serves the requests between nodes.
+//!   `shard_io` has the requests for shards, and `evidence` those for unlisted data.
 //! - `survey` determines which chunks the region still needs, and `pack_usage` groups them by pack.
 //! - `layout` tracks the nodes that can hold shards, and `codec` encodes and decodes stripes.
 //! - `reader` and `writer` read chunks from packs and create packs.
@@ -37,6 +38,7 @@ mod codec;
 mod compaction_worker;
 mod compactor;
 mod custody;
+mod evidence;
 mod hints;
 mod inspector;
 mod layout;
@@ -48,6 +50,7 @@ pub(crate) mod region;
 mod repairer;
 pub(crate) mod scrub_cursor;
 mod scrubber;
+mod shard_io;
 mod shard_sweep;
 mod survey;
 mod sweep_state;

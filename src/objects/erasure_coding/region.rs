@@ -1,6 +1,5 @@
 //! Access to the pack catalog, the shards and the reference indexes of the region's nodes.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +13,8 @@ use atoll_core::inject_bug;
 use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::{
-    ChunkId, Demand, Evidence, Pack, PackChange, PackDescription, PackId, PackState, QuarantineAction,
-    QuarantineReport, Reclaimable, Shard, ShardId, StorageReport, StorageTally, Stripe, Tier,
-    is_low_on_space,
+    ChunkId, Demand, Pack, PackChange, PackDescription, PackId, PackState, Reclaimable, StorageReport,
+    StorageTally, Stripe, is_low_on_space,
 };
 use atoll_core::model::partitions::{PartitionSet, SYSTEM_PARTITION};
 use atoll_core::model::{RequestError, limits};
@@ -27,9 +25,8 @@ use atoll_runtime::env::store::StoreError;
 use atoll_runtime::env::{Clock as _, ClusterClock, ShardStore, error_chain};
 use atoll_runtime::supervision::Throttle;
 use atoll_storage::partition::ReadError;
-use atoll_storage::{CatalogSlots, Database, DemandReader, NodeChunks, PackCatalog, crc64};
+use atoll_storage::{CatalogSlots, Database, DemandReader, NodeChunks, PackCatalog};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -454,164 +451,6 @@ impl PackRegion {
             self.conditions.losses.record();
         }
         Ok(is_retired.then_some(retired))
-    }
-
-    pub(crate) async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RequestError> {
-        let len = range.len();
-        let bytes = self.call(shard.node, calls::ReadShard(shard.id, range)).await?;
-        (bytes.len() == len)
-            .then_some(bytes)
-            .ok_or_else(|| RequestError::internal("a node returned a shard range of the wrong length"))
-    }
-
-    /// Stores shards on their holders.
-    pub(crate) async fn put_shards(
-        &self,
-        description: &PackDescription,
-        shards: &[Shard],
-        data: Vec<Bytes>,
-    ) -> Result<(), RequestError> {
-        // A broadcast retains its targets, which would keep every buffer until the last put ends.
-        let mut puts = Vec::new();
-        for (shard, bytes) in shards.iter().zip(data) {
-            puts.push(self.put_shard(description, *shard, bytes));
-        }
-        join_all(puts).await.into_iter().collect()
-    }
-
-    async fn put_shard(
-        &self,
-        description: &PackDescription,
-        shard: Shard,
-        bytes: Bytes,
-    ) -> Result<(), RequestError> {
-        if self.is_upgraded(shard.node) {
-            let put = calls::PutDescribedShard(shard, description.clone(), bytes);
-            self.call(shard.node, put).await
-        } else {
-            let put = calls::PutShard(shard, description.tier, bytes);
-            self.call(shard.node, put).await
-        }
-    }
-
-    async fn store_shard(
-        &self,
-        shard: Shard,
-        tier: Tier,
-        bytes: Bytes,
-        description: Option<PackDescription>,
-    ) -> Result<(), RequestError> {
-        let range = 0..bytes.len() as u32;
-        self.shards
-            .put(shard.id, tier, bytes, description)
-            .await
-            .map_err(unavailable)?;
-        let stored = self.shards.read(shard.id, range).await.map_err(unavailable)?;
-        let mismatch =
-            || RequestError::unavailable(format!("shard {} does not match its checksum", shard.id));
-        (crc64(&[&stored]) == shard.checksum)
-            .then_some(())
-            .ok_or_else(mismatch)
-    }
-
-    /// Requests the deletion of obsolete shards. The holders' sweeps make up for any failure.
-    pub async fn discard(&self, shards: &[Shard]) {
-        let deletions = broadcast(shards, |shard| {
-            self.call(shard.node, calls::DeleteShard(shard.id))
-        });
-        deletions.all().await;
-    }
-
-    /// Deletes a local shard whose removal the sender has committed, unless it was adopted since.
-    async fn delete_discarded(&self, id: ShardId) -> Result<(), RequestError> {
-        let _guard = self.unlisted_shards.lock().await;
-        self.catch_up().await?;
-        let packs = self
-            .catalog(move |catalog| catalog.packs_if_complete(&[id.pack]))
-            .await?;
-        let is_claimed = |pack: &Pack| pack.claims(id, self.identity.node);
-        if packs.is_some_and(|packs| !packs.iter().flatten().any(is_claimed)) {
-            self.shards.remove(id).await.map_err(unavailable)?;
-        }
-        Ok(())
-    }
-
-    /// Releases the chunks of a failed upload on `node`. Returns `false` if the call must be repeated.
-    pub(crate) async fn release_upload(&self, node: NodeId, chunks: &[ChunkId], age: Duration) -> bool {
-        if !self.reachable().contains(&node) {
-            return false;
-        }
-        if !self.is_upgraded(node) {
-            // Atoll 1.0 has no quarantine.
-            return true;
-        }
-        for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
-            let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            let request = calls::ReleaseUpload(page.to_vec(), age_ms);
-            if self.call(node, request).await.is_err() {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Returns the evidence of all reachable nodes for up to [`limits::CHUNK_PAGE_MAX`] chunks.
-    pub async fn evidence(&self, ids: &[ChunkId]) -> Result<Vec<Evidence>, RequestError> {
-        let mut combined = vec![Evidence::default(); ids.len()];
-        let calls = broadcast(self.reachable(), |node| self.evidence_of(node, ids.to_vec()));
-        for (_, response) in calls.try_all().await? {
-            for (total, evidence) in combined.iter_mut().zip(response) {
-                total.merge(evidence);
-            }
-        }
-        Ok(combined)
-    }
-
-    async fn evidence_of(&self, node: NodeId, chunks: Vec<ChunkId>) -> Result<Vec<Evidence>, RequestError> {
-        if self.is_upgraded(node) {
-            return self.call(node, calls::GetEvidence(chunks)).await;
-        }
-        let is_linearizable = false;
-        let survey = self
-            .call(node, calls::SurveyReferences(chunks, is_linearizable))
-            .await?;
-        let convert = |demand: &Demand| Evidence {
-            is_referenced: demand.is_referenced(),
-            has_replica: demand.is_referenced() && !demand.needs_pack,
-            is_released: false,
-        };
-        Ok(survey.demands.iter().map(convert).collect())
-    }
-
-    /// Performs an action on all reachable nodes, and combines their reports. Skips the nodes
-    /// that run version 1.0.
-    pub async fn quarantine(&self, action: QuarantineAction) -> QuarantineReport {
-        let calls = broadcast(self.upgraded_nodes(), |node| {
-            self.call(node, calls::ManageQuarantine(action))
-        });
-        let mut total = QuarantineReport::default();
-        for (node, response) in calls.all().await {
-            match response {
-                Ok(report) => total.merge(report),
-                Err(error) => total.error = Some(format!("{node} did not respond: {error}")),
-            }
-        }
-        total
-    }
-
-    fn quarantine_locally(&self, action: QuarantineAction) -> QuarantineReport {
-        let placements = self
-            .stats
-            .placements
-            .running()
-            .into_iter()
-            .map(|(_, stats)| stats);
-        let mut total = QuarantineReport::default();
-        for stats in placements.chain([Arc::clone(&self.stats)]) {
-            stats.sweeps.request(action);
-            total.merge(stats.sweeps.report());
-        }
-        total
     }
 
     /// Returns the reclaimable space of all reachable nodes that have been upgraded from 1.0.

@@ -14,6 +14,7 @@ use atoll_storage::{
 
 use crate::bootstrap::stored_bootstrap;
 use crate::encryption::ActiveDataKey;
+use crate::open_files::{file_share, store_budget};
 use crate::options::NodeOptions;
 use crate::start_error::{StartError, with_component};
 
@@ -54,11 +55,12 @@ fn continuity_of(report: &OpenReport) -> Continuity {
     }
 }
 
-fn rocks_config(cluster: &ClusterConfig) -> RocksConfig {
+fn rocks_config(cluster: &ClusterConfig, options: &NodeOptions) -> RocksConfig {
     RocksConfig {
         block_cache_bytes: usize::try_from(cluster.storage.block_cache_bytes).unwrap_or(usize::MAX),
         memtable_bytes: usize::try_from(cluster.storage.memtable_bytes).unwrap_or(usize::MAX),
         disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
+        open_files: store_budget(file_share(options.nodes_in_process)),
     }
 }
 
@@ -70,7 +72,7 @@ pub(super) async fn open_store(
     open_disks: impl FnOnce() -> Result<Disks, DiskError> + Send + 'static,
     encryption: Option<&ActiveDataKey>,
 ) -> Result<OpenedStore, StartError> {
-    let config = rocks_config(cluster);
+    let config = rocks_config(cluster, options);
     let clock = SystemClock::with_offset_ms(options.clock_offset_ms);
     let now = clock.now();
     let expected = ExpectedIdentity {

@@ -1,4 +1,4 @@
-//! Derives client connection limits from the process's open file limit.
+//! Divides the process's open file limit between client connections and stores.
 
 use std::sync::Arc;
 
@@ -7,11 +7,9 @@ use atoll_core::config::{ClusterConfig, HttpOptions, PlainHttp};
 use atoll_core::model::limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Returns the configured connection limits, reduced if necessary to fit an equal share of the open
-/// file limit for each of `nodes` nodes. First raises the process's soft open file limit to the
-/// hard limit set by the operator.
-pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> ConnectionLimits {
-    let http = &cluster.http;
+/// Returns an equal share of the open file limit for each of `nodes` nodes. First raises the
+/// process's soft limit to the hard limit set by the operator.
+pub(super) fn file_share(nodes: usize) -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -25,8 +23,19 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
         }
     };
     // `None` means unlimited.
-    let connections = files.map_or(usize::MAX, |files| connection_budget(files / nodes.max(1) as u64));
-    let limits = capped_limits(http, connections);
+    files.unwrap_or(u64::MAX) / nodes.max(1) as u64
+}
+
+/// Returns the part of a node's `files` that one store may use. An eighth leaves room for the stores
+/// of placements.
+pub(super) fn store_budget(files: u64) -> u64 {
+    (files / 8).max(limits::STORE_OPEN_FILES_MIN)
+}
+
+/// Returns the configured connection limits, reduced if necessary to fit the [`file_share`].
+pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> ConnectionLimits {
+    let http = &cluster.http;
+    let limits = capped_limits(http, connection_budget(file_share(nodes)));
     if limits.all < http.max_connections {
         tracing::info!(
             connections = limits.all,
@@ -45,7 +54,8 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
 /// the store. The result is at least a quarter of `files`, because a small store needs few
 /// descriptors.
 fn connection_budget(files: u64) -> usize {
-    let left = files.saturating_sub(limits::NODE_FILES).max(files / 4);
+    let reserved = store_budget(files) + limits::NODE_FILES;
+    let left = files.saturating_sub(reserved).max(files / 4);
     usize::try_from(left).unwrap_or(usize::MAX)
 }
 
@@ -72,7 +82,7 @@ mod tests {
 
     #[test]
     fn reserves_file_descriptors_for_store() {
-        assert_eq!(connection_budget(20_000), 20_000 - 352);
+        assert_eq!(connection_budget(20_000), 20_000 - 2500 - 96);
         assert_eq!(connection_budget(1024), 672);
         assert_eq!(connection_budget(300), 75, "a quarter");
     }

@@ -14,6 +14,7 @@ use tokio::sync::RwLock;
 
 use crate::chunks::{ChunkReplicator, LocalChunks};
 use crate::erasure_coding::catalog_share::ShareState;
+use crate::erasure_coding::reports::ReportCache;
 use crate::erasure_coding::{self, Compactor, PackReader, PackRegion, StorageStats};
 use crate::lifecycle::ParseRules;
 use crate::{
@@ -67,6 +68,7 @@ impl ObjectLayer {
                 .into(),
             share: ShareState::default(),
             outages: parking_lot::Mutex::default(),
+            report_cache: ReportCache::default(),
             levels: Arc::clone(&node.peers.levels),
             unlisted_shards: tokio::sync::Mutex::default(),
         };

@@ -115,7 +115,7 @@ impl ServiceLayer {
         let chunk_replicator = Arc::clone(&object_layer.chunk_replicator);
         let global_iam = Arc::clone(&metadata.iam);
 
-        let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
+        let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor, raft);
         let dropped_data = component!(DroppedData:
             node.{database, local_replica, peers, groups, partitions, namespaces, quotas},
             handles, admitter, executor, bindings, iam, global_iam);

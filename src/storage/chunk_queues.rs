@@ -4,7 +4,7 @@
 //! queue per consumer, and add the chunks that the changed manifests list. An entry only selects a
 //! chunk for examination. The reference index still decides whether the chunk is needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -122,6 +122,17 @@ impl ChunkQueues {
     /// # Errors
     /// [`ChunkError::Store`].
     pub async fn complete(&self, page: QueuePage, done: Vec<ChunkId>) -> Result<(), ChunkError> {
+        self.complete_and_purge(page, done, &BTreeSet::new()).await
+    }
+
+    /// Like [`Self::complete`], but the removed chunks in `gone`, which are neither stored nor
+    /// referenced, also leave the pull and census queues. Those consumers can pause indefinitely.
+    pub(crate) async fn complete_and_purge(
+        &self,
+        page: QueuePage,
+        done: Vec<ChunkId>,
+        gone: &BTreeSet<ChunkId>,
+    ) -> Result<(), ChunkError> {
         if done.is_empty() {
             return Ok(());
         }
@@ -138,8 +149,14 @@ impl ChunkQueues {
             Ok(unchanged)
         });
         let unchanged = reading.await?;
-        self.write(&unchanged, |set, id| set.delete(Family::Chunks, &queue.key(id)))
-            .await
+        let dequeue = |set: &mut WriteSet, id: &ChunkId| {
+            set.delete(Family::Chunks, &queue.key(id));
+            if gone.contains(id) {
+                set.delete(Family::Chunks, &ChunkQueue::Pull.key(id));
+                set.delete(Family::Chunks, &ChunkQueue::Census.key(id));
+            }
+        };
+        self.write(&unchanged, dequeue).await
     }
 
     /// Moves the inbox to the consumers' queues. A manifest that cannot be read also stays in the

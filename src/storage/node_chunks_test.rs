@@ -662,6 +662,11 @@ async fn garbage_collection_examines_only_changed_chunks() {
     node.clock.advance(GRACE);
     assert_eq!(node.collect().await, 3);
     assert_eq!((node.collect().await, queued().await.ids.len()), (0, 0));
+    // The removed chunks also leave the queues whose consumers have not run.
+    for queue in [ChunkQueue::Pull, ChunkQueue::Census] {
+        let is_queued = |id: ChunkId| node.store.get(Family::Chunks, &queue.key(&id)).unwrap().is_some();
+        assert_eq!([manifest, ids[0], ids[2]].map(is_queued), [false, false, true]);
+    }
 
     // Only a scrub finds a chunk that an earlier release has stored.
     let old = node

@@ -194,8 +194,8 @@ impl UsageTable {
         sums
     }
 
-    /// Returns a namespace's usage in the region. The value can be up to one second stale if this
-    /// node does not hold all partitions.
+    /// Returns a namespace's usage in the region. If this node does not hold all partitions, the
+    /// value is as old as the last poll: one second, or more in a large region.
     pub fn in_region(&self, namespace: &Namespace) -> Usage {
         let region = self.region.read();
         match &region.gathered {

@@ -176,7 +176,7 @@ impl CompactionWorker {
     /// Visits the packs on the agenda. Returns whether a pack has changed.
     async fn scan(&mut self, activity: &Activity) -> Result<bool, RequestError> {
         let region = Arc::clone(&self.compactor.region);
-        let reports = region.reports().await;
+        let reports = region.recent_reports().await;
         let mut scan = Scan {
             layout: region.layout(&reports),
             low_nodes: low_nodes(&reports),

@@ -80,7 +80,7 @@ pub(super) fn staying_nodes(region: &PackRegion) -> Vec<NodeId> {
 impl RegionLayout {
     /// Queries the region's nodes.
     pub async fn load(region: &PackRegion) -> Self {
-        region.layout(&region.reports().await)
+        region.layout(&region.recent_reports().await)
     }
 
     fn new(region: &PackRegion, reports: &[(NodeId, Option<StorageReport>)]) -> Self {

@@ -48,6 +48,7 @@ mod packer;
 pub(crate) mod reader;
 pub(crate) mod region;
 mod repairer;
+pub(crate) mod reports;
 pub(crate) mod scrub_cursor;
 mod scrubber;
 mod shard_io;

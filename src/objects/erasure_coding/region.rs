@@ -35,6 +35,7 @@ use crate::erasure_coding::catalog_share::{self, ShareState};
 use crate::erasure_coding::custody::Custody;
 use crate::erasure_coding::hints::HintQueues;
 use crate::erasure_coding::layout::Outages;
+use crate::erasure_coding::reports::ReportCache;
 use crate::erasure_coding::survey::{self, SurveyConsistency};
 use crate::erasure_coding::sweep_state::{Sweep, SweepState};
 
@@ -123,6 +124,7 @@ pub struct PackRegion {
     pub(crate) system: tokio::sync::Mutex<PartitionHandle>,
     pub(crate) share: ShareState,
     pub(crate) outages: Mutex<Outages>,
+    pub(crate) report_cache: ReportCache,
     pub levels: Arc<FeatureLevels>,
     /// Serializes the adoption and the deletion of local shards that the catalog does not list.
     pub(crate) unlisted_shards: tokio::sync::Mutex<()>,
@@ -506,20 +508,6 @@ impl PackRegion {
         }
         let disks = self.shards.disks();
         StorageReport { disks, tally }
-    }
-
-    /// Returns the report of each member of the region, or `None` for a node that does not respond.
-    pub async fn reports(&self) -> Vec<(NodeId, Option<StorageReport>)> {
-        let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
-        let reachable = &self.reachable();
-        let nodes = members.unwrap_or_else(|| reachable.clone());
-        let calls = broadcast(nodes, |node| async move {
-            if !reachable.contains(&node) {
-                return None;
-            }
-            self.call(node, calls::GetStorageReport).await.ok()
-        });
-        calls.all().await
     }
 
     /// Wakes the workers that repair and retire packs.

@@ -220,7 +220,7 @@ impl Repairer {
     /// Probes the stripes on the agenda. Returns the packs that need a change, most endangered first.
     async fn scan(&mut self) -> Result<Vec<PackId>, RequestError> {
         let region = Arc::clone(&self.region);
-        let reports = region.reports().await;
+        let reports = region.recent_reports().await;
         let layout = region.layout(&reports);
         let view = RegionView::new(&region, &reports, &layout);
         let custody = view.custody.clone();

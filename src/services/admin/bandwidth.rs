@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
 use atoll_cluster::state::{NodeIdentity, PeerRegions};
-use atoll_core::model::cluster::{BYTES_PER_MBIT, BandwidthShare, LinkUsage};
+use atoll_core::model::cluster::{BYTES_PER_MBIT, BandwidthShare, LinkUsage, bandwidth_pool};
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::{BandwidthCaps, Network};
@@ -69,16 +69,19 @@ impl BandwidthAllocator {
         caps
     }
 
-    /// Returns the report of each other node of the region, or `None` if the node is unreachable.
+    /// Returns the report of each other node of the region, or `None` if the node is unreachable or
+    /// in another pool.
     async fn survey(&self) -> Vec<Option<UsageReport>> {
         let Some(raft) = &self.raft else {
             return Vec::new();
         };
         let mut others = raft.router.region_nodes();
         others.retain(|node| *node != self.identity.node);
-        broadcast(others, |node| query_usage(raft, node))
-            .responses()
-            .await
+        let count = others.len();
+        let pool = bandwidth_pool(self.identity.node, others);
+        let mut reports = broadcast(pool, |node| query_usage(raft, node)).responses().await;
+        reports.resize(count, None);
+        reports
     }
 }
 

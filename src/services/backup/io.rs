@@ -94,6 +94,7 @@ impl BackupIo for SystemIo {
             block_cache_bytes: SCRATCH_MEMORY_BYTES,
             memtable_bytes: SCRATCH_MEMORY_BYTES,
             disk_reserve_bytes: reserve_bytes,
+            ..RocksConfig::default()
         };
         // The key is never stored, so files that a crash leaves behind are unreadable.
         let cipher = Arc::new(Cipher::new(&random()));

@@ -113,9 +113,11 @@ impl NodeChunks {
             let mut unreferenced = Vec::new();
             let mut marked = Vec::new();
             let mut done = Vec::new();
+            let mut gone = BTreeSet::new();
             for (id, info) in ids.into_iter().zip(infos) {
                 let status = ReferenceStatus::read(store, &id)?;
                 let has_marker = status.is_released || status.unused_since.is_some();
+                gone.extend((info.is_none() && !status.has_owner).then_some(id));
                 if info.is_some() && !status.has_owner {
                     unreferenced.push(id);
                 } else if !has_marker {
@@ -125,13 +127,13 @@ impl NodeChunks {
                     done.push(id);
                 }
             }
-            Ok((unreferenced, marked, done))
+            Ok((unreferenced, marked, done, gone))
         };
-        let (unreferenced, marked, done) = self.read_index(read).await?;
+        let (unreferenced, marked, done, gone) = self.read_index(read).await?;
         let garbage = self.garbage_in(unreferenced, grace, now).await?;
         self.purge_markers_of(marked).await?;
         let next = page.next;
-        self.queues.complete(page, done).await?;
+        self.queues.complete_and_purge(page, done, &gone).await?;
         Ok((garbage, next))
     }
 

@@ -27,6 +27,10 @@ const MERGED_FLUSHES: i32 = 8;
 /// smaller limit would make the last level of a large store disproportionate.
 const BASE_LEVEL_BYTES_MIN: u64 = 64 * 1024 * 1024;
 
+/// Block cache size per open file. An open file pins the top levels of its index and its filter,
+/// which must leave most of the cache to other blocks.
+const CACHE_BYTES_PER_FILE: u64 = 64 * 1024;
+
 /// A stalled writer would wait forever for a flush that fails on a full disk.
 const STALL_AT_MEMTABLE_LIMIT: bool = false;
 
@@ -40,6 +44,17 @@ pub struct RocksConfig {
     /// Free-space threshold below which writes are rejected. Leaves space for compactions and the
     /// rest of the system.
     pub disk_reserve_bytes: u64,
+    /// Number of file descriptors that are available for the store's files.
+    pub open_files: u64,
+}
+
+impl RocksConfig {
+    /// Returns the number of files to keep open, which the block cache also limits.
+    fn open_files_max(self) -> i32 {
+        let cached = self.block_cache_bytes as u64 / CACHE_BYTES_PER_FILE;
+        let files = self.open_files.min(cached).max(limits::STORE_OPEN_FILES_MIN);
+        i32::try_from(files).unwrap_or(i32::MAX)
+    }
 }
 
 /// Returns the length in bytes of the key prefix used for memtable insert hints. Hints apply only
@@ -88,6 +103,7 @@ impl Default for RocksConfig {
             block_cache_bytes: 256 * 1024 * 1024,
             memtable_bytes: 128 * 1024 * 1024,
             disk_reserve_bytes: 1024 * 1024 * 1024,
+            open_files: limits::STORE_OPEN_FILES_MIN,
         }
     }
 }
@@ -97,6 +113,7 @@ pub(crate) struct Resources {
     cache: Cache,
     pub(crate) memtables: WriteBufferManager,
     memtable_bytes: usize,
+    open_files_max: i32,
     pub(crate) codec: Codec,
 }
 
@@ -112,6 +129,7 @@ impl Resources {
                 STALL_AT_MEMTABLE_LIMIT,
             ),
             memtable_bytes: config.memtable_bytes,
+            open_files_max: config.open_files_max(),
         }
     }
 
@@ -140,7 +158,7 @@ impl Resources {
         options.set_max_total_wal_size(limits::STORE_WAL_BYTES_MAX);
         options.set_paranoid_checks(true);
 
-        options.set_max_open_files(limits::STORE_OPEN_FILES_MAX);
+        options.set_max_open_files(self.open_files_max);
         options.set_max_file_opening_threads(2);
         options.set_max_background_jobs(limits::STORE_BACKGROUND_JOBS_MAX);
         options.set_max_subcompactions(1);

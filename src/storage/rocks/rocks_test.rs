@@ -307,3 +307,18 @@ fn engine_stats_report_memory_and_disk_usage() {
         "{stats:?}"
     );
 }
+
+#[test]
+fn open_files_follow_the_descriptors_and_the_cache() {
+    for (open_files, expected) in [(2000, 2000), (100_000, 4096)] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = RocksConfig {
+            open_files,
+            disk_reserve_bytes: 0,
+            ..RocksConfig::default()
+        };
+        drop(RocksStore::open(dir.path(), config).unwrap());
+        let log = fs::read_to_string(database_dir(dir.path()).join("LOG")).unwrap();
+        assert!(log.contains(&format!("max_open_files: {expected}\n")));
+    }
+}

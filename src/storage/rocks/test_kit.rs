@@ -20,6 +20,7 @@ pub const CONFIG: RocksConfig = RocksConfig {
     block_cache_bytes: 8 * 1024 * 1024,
     memtable_bytes: 8 * 1024 * 1024,
     disk_reserve_bytes: 0,
+    open_files: 256,
 };
 
 pub fn open(dir: &Path) -> (RocksStore, OpenReport) {

@@ -1,6 +1,6 @@
 //! Divides the bandwidth cap of a link among the nodes of a region (decision 0113).
 //!
-//! Every node computes its max-min fair share from the recent usage of all nodes. An idle node may
+//! Every node computes its max-min fair share from the recent usage of its pool. An idle node may
 //! start sending at once, so the region can briefly exceed the cap. That excess becomes a debt,
 //! which lowers all shares until it is repaid. Usage is measured on the wire, so the debt also makes
 //! room for headers, retransmissions and acknowledgments. All rates are in bytes per second.
@@ -44,8 +44,8 @@ impl BandwidthShare {
 
     /// Returns the node's new rate limit, after it has sent `sent_bytes` during `elapsed`.
     ///
-    /// `others` has one element for each other node. An unreachable node is `None`. It keeps an
-    /// equal part of the cap, because it may still be sending.
+    /// `others` has one element for each other node. A node that is unreachable or in another pool
+    /// is `None`. It keeps an equal part of the cap, because it may be sending.
     pub fn update(
         &mut self,
         cap: u64,

@@ -1,6 +1,6 @@
 //! Limits on client requests and connections.
 
-use crate::model::limits::{CHUNK_READS_MAX, STORE_OPEN_FILES_MAX, VALUE_BYTES_MAX};
+use crate::model::limits::{CHUNK_READS_MAX, VALUE_BYTES_MAX};
 
 /// Maximum body size of an HTTP request that carries operations. Fits
 /// [`OPERATIONS_PER_REQUEST_MAX`](super::OPERATIONS_PER_REQUEST_MAX) JSON-escaped members of
@@ -130,10 +130,9 @@ pub const PROXY_HEADER_BYTES_MAX: usize = 2048;
 pub const HEADERS_MAX: usize = 100;
 /// Delay before accepting the next connection after running out of file descriptors.
 pub const ACCEPT_PAUSE_MS: u64 = 100;
-/// File descriptors that a node needs in addition to its HTTP connections:
-/// [`STORE_OPEN_FILES_MAX`], [`CHUNK_READS_MAX`], and a margin for logs, compaction output and
-/// sockets.
-pub const NODE_FILES: u64 = STORE_OPEN_FILES_MAX as u64 + CHUNK_READS_MAX as u64 + 64;
+/// File descriptors that a node needs in addition to its HTTP connections and its store's files:
+/// [`CHUNK_READS_MAX`], and a margin for logs, compaction output and sockets.
+pub const NODE_FILES: u64 = CHUNK_READS_MAX as u64 + 64;
 
 /// Maximum number of body bytes drained from a failed request. Draining lets the client finish
 /// sending and read the error instead of a connection reset. Clients with larger bodies may still

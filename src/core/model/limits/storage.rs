@@ -88,9 +88,9 @@ pub const STORE_WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// are sorted.
 pub const STORE_RANGE_TOMBSTONES_MAX: u32 = 1024;
 
-/// Maximum number of open files per store. Keeps the three regions of `atoll dev` under the common
-/// limit of 1024 descriptors. Index blocks stay in the block cache, so reopening a file is cheap.
-pub const STORE_OPEN_FILES_MAX: i32 = 256;
+/// Number of files that a store may keep open under any open file limit. Keeps the three regions of
+/// `atoll dev` under the common limit of 1024 descriptors.
+pub const STORE_OPEN_FILES_MIN: u64 = 256;
 
 /// Maximum number of concurrent flushes and compactions. More would starve foreground work on small
 /// machines.

@@ -1,0 +1,106 @@
+//! Collects the storage reports of the region's nodes. Large regions reuse recent reports, so that
+//! writing or repairing a pack does not query every node (decision 0152).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_cluster::rpc::{broadcast, calls};
+use atoll_core::model::cluster::poll_spacing;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::objects::{DiskState, StorageReport};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::erasure_coding::region::PackRegion;
+
+/// The latest report of each reachable node, with the time of its arrival.
+#[derive(Default)]
+pub(crate) struct ReportCache(Mutex<BTreeMap<NodeId, (Instant, StorageReport)>>);
+
+impl ReportCache {
+    /// Returns a report that is younger than `max_age`, or else the result of `query`. Outages are
+    /// not cached, because an outdated outage could start a needless repair.
+    async fn get(
+        &self,
+        node: NodeId,
+        max_age: Duration,
+        query: impl Future<Output = Option<StorageReport>>,
+    ) -> Option<StorageReport> {
+        if let Some(report) = self.cached(node, max_age) {
+            return Some(report);
+        }
+        self.0.lock().remove(&node);
+        let report = query.await?;
+        if report.disks.iter().any(|disk| disk.state != DiskState::Failed) {
+            self.0.lock().insert(node, (Instant::now(), report.clone()));
+        }
+        Some(report)
+    }
+
+    fn cached(&self, node: NodeId, max_age: Duration) -> Option<StorageReport> {
+        let reports = self.0.lock();
+        let (received_at, report) = reports.get(&node)?;
+        (received_at.elapsed() < max_age).then(|| report.clone())
+    }
+}
+
+impl PackRegion {
+    /// Returns the report of each member of the region, or `None` for a node that does not respond.
+    pub async fn reports(&self) -> Vec<(NodeId, Option<StorageReport>)> {
+        self.reports_within(Duration::ZERO).await
+    }
+
+    /// Like [`Self::reports`], but the reports of a large region can be a few seconds old.
+    pub(crate) async fn recent_reports(&self) -> Vec<(NodeId, Option<StorageReport>)> {
+        self.reports_within(poll_spacing(self.reachable().len())).await
+    }
+
+    async fn reports_within(&self, max_age: Duration) -> Vec<(NodeId, Option<StorageReport>)> {
+        let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
+        let reachable = &self.reachable();
+        let cache = &self.report_cache;
+        cache.0.lock().retain(|node, _| reachable.contains(node));
+        let nodes = members.unwrap_or_else(|| reachable.clone());
+        let calls = broadcast(nodes, |node| async move {
+            if !reachable.contains(&node) {
+                return None;
+            }
+            let query = async move { Box::pin(self.call(node, calls::GetStorageReport)).await.ok() };
+            cache.get(node, max_age, query).await
+        });
+        calls.all().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use atoll_core::model::objects::{DiskReport, Tier};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_recent_reports_of_working_nodes_are_reused() {
+        let node: NodeId = "us-1".parse().unwrap();
+        let hour = Duration::from_secs(3600);
+        for (state, max_age, is_reused) in [
+            (DiskState::Healthy, hour, true),
+            (DiskState::Healthy, Duration::ZERO, false),
+            (DiskState::Failed, hour, false),
+        ] {
+            let mut report = StorageReport::default();
+            report.disks.push(DiskReport {
+                path: "/data".to_owned(),
+                class: Tier::Hot,
+                state,
+                total_bytes: 2,
+                available_bytes: 1,
+                error: None,
+            });
+            let cache = ReportCache::default();
+            assert!(cache.get(node, max_age, ready(Some(report))).await.is_some());
+            assert_eq!(cache.get(node, max_age, ready(None)).await.is_some(), is_reused);
+        }
+    }
+}

@@ -125,8 +125,10 @@ struct Arguments {
     #[arg(long, exclusive = true)]
     topologies: bool,
     /// Grow a region from one node to this many, and check the work per node.
-    #[arg(long, exclusive = true, value_name = "NODES", value_parser = clap::value_parser!(u64).range(4..=100))]
+    #[arg(long, group = "campaign", conflicts_with = "seed", value_name = "NODES", value_parser = clap::value_parser!(u64).range(4..=100))]
     growth: Option<u64>,
+    #[command(flatten)]
+    growth_options: growth::GrowthOptions,
     /// Count the sequential WAN round trips of bulk deletes and conditional writes.
     #[arg(long, conflicts_with_all = ["seed", "scenario"])]
     round_trips: bool,
@@ -213,7 +215,9 @@ pub fn main() -> ExitCode {
             campaign::replay_seed(&params, bug, arguments.logs, arguments.trace.as_deref())
         }
         None if arguments.topologies => hubs::traffic::compare(),
-        None if arguments.growth.is_some() => arguments.growth.is_some_and(growth::check),
+        None if arguments.growth.is_some() => arguments
+            .growth
+            .is_some_and(|nodes| growth::check(nodes, &arguments.growth_options)),
         None if arguments.round_trips => handoffs::round_trips::check(nodes),
         None if arguments.caps => handoffs::caps::check(nodes),
         None if arguments.lookups => {

@@ -73,7 +73,7 @@ pub fn params(seed: u64) -> RunParams {
 }
 
 /// Returns the pack records that a node stores.
-fn catalog(world: &World, site: Site) -> Vec<Pack> {
+pub fn catalog(world: &World, site: Site) -> Vec<Pack> {
     let catalog = PackCatalog::partial(world.machine(site).disk.contents());
     let mut packs = Vec::<Pack>::new();
     loop {

@@ -69,7 +69,7 @@ struct ExpectedObject {
 }
 
 /// Generates the content with the given number.
-fn content(number: u64) -> Bytes {
+pub fn content(number: u64) -> Bytes {
     let text = format!("{number:08}");
     text.repeat(OBJECT_INLINE_BYTES_MAX / text.len() + 1).into()
 }

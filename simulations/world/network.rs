@@ -78,6 +78,13 @@ pub type Paths = BTreeMap<(Site, Site), Path>;
 /// dominate the cost of each frame.
 pub type Direction = Arc<Mutex<Path>>;
 
+/// The messages that a node has sent.
+#[derive(Default)]
+pub struct Traffic {
+    pub frames: u64,
+    pub bytes: u64,
+}
+
 /// The accept queue of a process.
 #[derive(Default)]
 struct Listener {
@@ -91,6 +98,7 @@ struct State {
     listeners: BTreeMap<Site, Arc<Listener>>,
     /// The bandwidth caps of the latest process at each site.
     caps: BTreeMap<Site, Arc<Caps>>,
+    traffic: BTreeMap<Site, Arc<Mutex<Traffic>>>,
     wires: Vec<Weak<Wire>>,
     /// Time of the last idle check.
     idle_checked_at: Moment,
@@ -234,20 +242,24 @@ impl Fabric {
 
     /// Returns the bytes that each node has sent on the connections that still exist.
     pub fn sent_bytes(&self) -> BTreeMap<Site, u64> {
-        self.totals(Wire::sent_bytes)
-    }
-
-    /// Returns the number of frames that each node has sent on the connections that still exist.
-    pub fn sent_frames(&self) -> BTreeMap<Site, u64> {
-        self.totals(Wire::sent_frames)
-    }
-
-    fn totals(&self, counts: fn(&Wire) -> [(Site, u64); 2]) -> BTreeMap<Site, u64> {
         let mut totals = BTreeMap::new();
-        for (site, count) in self.live_wires().iter().flat_map(|wire| counts(wire)) {
+        for (site, count) in self.live_wires().iter().flat_map(|wire| wire.sent_bytes()) {
             *totals.entry(site).or_default() += count;
         }
         totals
+    }
+
+    pub fn traffic(&self, site: Site) -> Arc<Mutex<Traffic>> {
+        Arc::clone(self.lock().traffic.entry(site).or_default())
+    }
+
+    /// Returns the messages that each node has sent since the last call.
+    pub fn take_traffic(&self) -> BTreeMap<Site, Traffic> {
+        let state = self.lock();
+        let counters = state.traffic.iter();
+        counters
+            .map(|(site, traffic)| (*site, std::mem::take(&mut *traffic.lock())))
+            .collect()
     }
 
     fn live_wires(&self) -> Vec<Arc<Wire>> {
@@ -269,9 +281,14 @@ impl Network for SimNetwork {
     async fn dial(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError> {
         let fabric = &self.fabric;
         let local = self.site;
-        let mut peers = fabric.directions.keys().filter(|(from, _)| *from == local);
-        let (_, peer) = *peers
-            .find(|(_, to)| (to.region, to.node) == (target.region, target.node))
+        let candidates = [false, true].map(|is_single_node| Site {
+            region: target.region,
+            node: target.node,
+            is_single_node,
+        });
+        let peer = candidates
+            .into_iter()
+            .find(|peer| fabric.directions.contains_key(&(local, *peer)))
             .ok_or(LinkError::TimedOut)?;
         let directions = [fabric.direction(local, peer), fabric.direction(peer, local)];
         if directions[0].lock().is_firewalled {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::network::{Direction, Fabric};
+use super::network::{Direction, Fabric, Traffic};
 use super::site::Site;
 use super::time;
 use crate::evidence::Moment;
@@ -62,7 +62,6 @@ struct State {
     streams_opened: u64,
     /// Total size of the frames that each side has sent.
     sent_bytes: [u64; 2],
-    sent_frames: [u64; 2],
     /// Whether the connection is one hop of a tunnel, or belongs to the engine of a placement.
     is_opaque: bool,
     /// The streams of proxied requests, whose frames are not messages.
@@ -93,6 +92,8 @@ pub struct Wire {
     towards: [Direction; 2],
     /// Bandwidth caps, indexed by sending side.
     caps: [Arc<Cap>; 2],
+    /// The counters of the nodes, indexed by sending side.
+    traffic: [Arc<Mutex<Traffic>>; 2],
     state: Mutex<State>,
     changed: [Notify; 2],
 }
@@ -114,6 +115,7 @@ impl Wire {
                 fabric.caps(dialer).of(acceptor.region),
                 fabric.caps(acceptor).of(dialer.region),
             ],
+            traffic: sites.map(|site| fabric.traffic(site)),
             state: Mutex::default(),
             changed: Default::default(),
         });
@@ -213,10 +215,6 @@ impl Wire {
         [0, 1].map(|side| (self.sites[side], self.lock().sent_bytes[side]))
     }
 
-    pub fn sent_frames(&self) -> [(Site, u64); 2] {
-        [0, 1].map(|side| (self.sites[side], self.lock().sent_frames[side]))
-    }
-
     /// Records a frame sent by `side`, and returns whether the frame opens a lane. The reports in
     /// a tunnel are not the sender's own, and have already been recorded on a direct link.
     fn record(&self, side: usize, stream: u64, frame: &[u8]) -> bool {
@@ -232,7 +230,9 @@ impl Wire {
             );
         }
         state.sent_bytes[side] += frame.len() as u64;
-        state.sent_frames[side] += 1;
+        let mut traffic = self.traffic[side].lock();
+        traffic.frames += 1;
+        traffic.bytes += frame.len() as u64;
         let from = self.sites[side];
         let to = self.sites[1 - side];
         !state.is_opaque

@@ -4,22 +4,31 @@
 //!
 //! The nodes are real but hold little data. [`volumes`] computes the movement of 10 PB instead.
 
+mod steps;
 mod volumes;
 
 use std::collections::BTreeMap;
+use std::io::BufRead as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::model::consensus::{Layout, MembershipPlan, NodeRole, SplitLevel};
 use atoll_core::model::limits;
+use atoll_core::model::objects::{Pack, PackId};
 use axum::body::Body;
-use axum::http::Request;
+use axum::http::{Method, Request};
 use bytes::Bytes;
+use clap::Parser as _;
 
+use self::steps::{Step, default_script};
 use crate::campaigns::hubs::failure_params;
+use crate::campaigns::packs::catalog;
+use crate::campaigns::rollback::run_for;
+use crate::feature_workloads::uploads::{content, request as s3_request};
 use crate::monitors::health::first_unhealthy;
 use crate::runner::params::{Churn, DEFAULT_REPLICAS, RunParams, node_name};
 use crate::runner::run::{call, network_paths};
+use crate::runner::settings::Settings;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
 use crate::world::site::Site;
@@ -30,12 +39,9 @@ const SIZES: [u64; 3] = [3, 9, 27];
 /// Duration of a traffic measurement: twice the longest interval between heartbeats.
 const WINDOW: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time after a crash at which the connections to the node have timed out.
-const DISCONNECT_DELAY: Duration = Duration::from_secs(7);
-/// Number of records that must survive every step.
-const RECORDS: u64 = 16;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Time in which a new node connects to the region.
+const CONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// Limits for the busiest idle node in a region of any size.
 const MESSAGES_PER_SECOND_MAX: u64 = 400;
@@ -45,13 +51,42 @@ const GROUPS_HELD_MAX: usize = 10;
 /// Time after a crash within which every node must route to the new leaders.
 const FAILOVER_MAX: Duration = Duration::from_secs(2);
 
-/// Prints the measurements as Markdown tables, and returns whether all limits were met.
-pub fn check(nodes: u64) -> bool {
-    let result = volumes::check(nodes).and_then(|()| Region::new(nodes).run(nodes));
-    if let Err(problem) = &result {
-        println!("FAILED: {problem}");
+/// The command-line options of `--growth`.
+#[derive(Debug, clap::Args)]
+pub struct GrowthOptions {
+    /// With --growth: the number of partitions.
+    #[arg(long, requires = "growth", default_value_t = limits::NEW_CLUSTER_PARTITIONS)]
+    partitions: u32,
+    /// With --growth: read the steps from standard input. The step `help` lists them.
+    #[arg(long, requires = "growth")]
+    steps: bool,
+    /// With --growth: the simulated seconds after which a step fails.
+    #[arg(long, requires = "growth", default_value_t = 120)]
+    step_timeout: u64,
+}
+
+/// Prints one row of measurements per step, and returns whether all steps succeeded.
+pub fn check(nodes: u64, options: &GrowthOptions) -> bool {
+    let mut region = Region::new(nodes, options);
+    println!(
+        "| Step | Seconds | Raft groups | Most held | Most led | Messages/s, mean | Messages/s, maximum \
+         | Bytes/s, mean | Bytes/s, maximum | Most bytes from |\n{}|",
+        "|--:".repeat(10)
+    );
+    let mut has_passed = true;
+    if options.steps {
+        // Continue after a failure, so that the region can be inspected.
+        for line in std::io::stdin().lock().lines().map_while(Result::ok) {
+            has_passed &= region.run_line(&line);
+        }
+    } else {
+        has_passed = default_script(nodes).lines().all(|line| region.run_line(line));
     }
-    result.is_ok()
+    let violations = region.world.recorder().finish().violations;
+    for violation in &violations {
+        println!("FAILED: {violation:?}");
+    }
+    has_passed && violations.is_empty()
 }
 
 /// Returns the sizes through which a region grows to `nodes` nodes.
@@ -64,13 +99,21 @@ struct Region {
     world: World,
     /// The running members, in the order in which they were added.
     members: Vec<Site>,
+    /// Number of nodes that have ever been added.
+    added: u64,
+    settings: Settings,
+    timeout: Duration,
+    records: u64,
+    objects: u64,
+    /// The active packs at the time of the last crash.
+    packs_at_crash: BTreeMap<PackId, Pack>,
 }
 
 impl Region {
-    fn new(nodes: u64) -> Self {
+    fn new(nodes: u64, options: &GrowthOptions) -> Self {
         let params = RunParams {
             hubs: 0,
-            partitions: limits::NEW_CLUSTER_PARTITIONS.into(),
+            partitions: options.partitions.into(),
             replicas: DEFAULT_REPLICAS,
             churn: Some(Churn::growth(nodes)),
             heartbeat_ms: 300,
@@ -86,107 +129,238 @@ impl Region {
         };
         let world = World::new(&params, &network_paths(&params), Events::Dropped);
         Self {
-            members: world.sites(),
+            members: Vec::new(),
+            added: 0,
+            settings: params.settings(1),
+            timeout: Duration::from_secs(options.step_timeout),
+            records: 0,
+            objects: 0,
+            packs_at_crash: BTreeMap::new(),
             params,
             world,
         }
     }
 
-    fn run(&mut self, nodes: u64) -> Result<(), String> {
-        self.world.boot(self.members[0]);
-        self.wait_for(|region| region.check_healthy())?;
-        for key in 0..RECORDS {
-            self.request("PUT", &record_path(key), record_value(key))?;
-        }
-        println!(
-            "| Nodes | Raft groups | Most held | Most led | Messages/s, mean | Messages/s, maximum \
-             | Bytes/s, mean | Bytes/s, maximum |\n{}|",
-            "|--:".repeat(8)
-        );
-        for size in sizes(nodes) {
-            self.grow_to(size)?;
-            self.check_records()?;
-            self.measure(&size.to_string());
-        }
-        let lost = self.members.pop().expect("the region has members");
-        self.world.crash(lost, 0);
-        let failover = self.wait_for(|region| region.check_replaced(lost))?;
-        self.check_records()?;
-        self.advance(DISCONNECT_DELAY);
-        self.measure(&format!("{nodes}, one down"));
-        println!("\nAll nodes routed to the new leaders within {failover:?} of the crash.");
-        if failover > FAILOVER_MAX {
-            let detail = format!("the failover took longer than {FAILOVER_MAX:?}");
-            self.world.recorder().report_violation("growth", detail);
-        }
-        self.world.set_membership(lost, Membership::Spare);
-        self.change_node(lost, "remove")?;
-        self.settle(nodes)?;
-        self.check_records()?;
-        match self.world.recorder().finish().violations.first() {
-            Some(violation) => Err(format!("{violation:?}")),
-            None => Ok(()),
+    fn site(&self, number: u64) -> Site {
+        let first = self.world.sites()[0];
+        let name = node_name(first.region.as_str(), number);
+        Site {
+            node: name.parse().expect("the name is valid"),
+            ..first
         }
     }
 
-    fn grow_to(&mut self, size: u64) -> Result<(), String> {
-        let config = Arc::new(self.params.cluster(&[(1..=size).collect()]));
-        for site in &self.members {
-            self.world.configure(*site, &config);
+    /// Runs a step and prints its row. Returns whether the step succeeded.
+    fn run_line(&mut self, line: &str) -> bool {
+        let started = self.world.now();
+        let step = Step::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string());
+        let is_idle = matches!(step, Ok(Step::Idle));
+        let result = step.and_then(|step| self.run(step));
+        let elapsed = self.world.now() - started;
+        let meets_idle_limits = elapsed.is_zero() || self.print_row(line, elapsed);
+        if is_idle && !meets_idle_limits {
+            let detail = format!(
+                "one of {} idle nodes exceeds {GROUPS_HELD_MAX} groups, {MESSAGES_PER_SECOND_MAX} \
+                 messages/s or {BYTES_PER_SECOND_MAX} bytes/s",
+                self.members.len()
+            );
+            self.world.recorder().report_violation("growth", detail);
+        }
+        result
+            .inspect_err(|problem| println!("FAILED: {line}: {problem}"))
+            .is_ok()
+    }
+
+    fn run(&mut self, step: Step) -> Result<(), String> {
+        match step {
+            Step::Volumes => {
+                let nodes = self.world.machines_of(self.site(1).region).len();
+                volumes::check(nodes as u64, self.world.partitions())?;
+            }
+            Step::Set { table, key, value } => self.settings.set(&table, &key, value),
+            Step::List { nodes } => self.list(nodes)?,
+            Step::Start { last } => self.start(last),
+            Step::Add { last } => self.add(last)?,
+            Step::Settle => self.settle()?,
+            Step::Write { records } => {
+                for _ in 0..records {
+                    self.request("PUT", &record_path(self.records), record_value(self.records))?;
+                    self.records += 1;
+                }
+            }
+            Step::Upload { objects } => {
+                if self.objects == 0 {
+                    self.send(s3_request(Method::PUT, "/objects", Bytes::new()))?;
+                }
+                for _ in 0..objects {
+                    self.send(s3_request(
+                        Method::PUT,
+                        &object_path(self.objects),
+                        content(self.objects),
+                    ))?;
+                    self.objects += 1;
+                }
+            }
+            Step::Pack { packs } => self.wait_for(|region| {
+                let found = region.packs().len();
+                (found >= packs)
+                    .then_some(())
+                    .ok_or_else(|| format!("only {found} packs exist"))
+            })?,
+            Step::Verify => self.verify()?,
+            Step::Wait { seconds } => run_for(&mut self.world, Duration::from_secs(seconds)),
+            Step::Idle => run_for(&mut self.world, WINDOW),
+            Step::Crash { node } => self.crash(self.site(node))?,
+            Step::Restart { node } => {
+                let site = self.site(node);
+                self.world.boot(site);
+                self.members.push(site);
+            }
+            Step::Remove { node } => {
+                let site = self.site(node);
+                self.world.set_membership(site, Membership::Spare);
+                self.change_node(site, "remove")?;
+            }
+            Step::Repair { node } => self.repair(self.site(node))?,
+            Step::Request { method, path } => {
+                let body = self.request(&method, &path, String::new())?;
+                println!("{}", String::from_utf8_lossy(&body));
+            }
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, nodes: u64) -> Result<(), String> {
+        let config = Arc::new(self.params.cluster_with(&[(1..=nodes).collect()], &self.settings));
+        for number in 1..=nodes {
+            let site = self.site(number);
+            self.world.configure(site, &config);
         }
         self.wait_for(|region| {
             let has_reloaded = |site: &Site| {
-                let handles = region.world.handles(*site);
-                handles.is_some_and(|handles| handles.nodes.ids().count() as u64 + 1 == size)
+                let active = region.world.configuration(*site);
+                region.world.is_serving(*site) && active.is_some_and(|active| Arc::ptr_eq(&active, &config))
             };
             if !region.members.iter().all(has_reloaded) {
                 return Err("a node has not reloaded its configuration".to_owned());
             }
-            region.check_healthy()
-        })?;
-        let first = self.members[0];
-        let mut joining = Vec::new();
-        for number in self.members.len() as u64 + 1..=size {
-            let node = node_name(first.region.as_str(), number)
-                .parse()
-                .expect("the name is valid");
-            let site = Site { node, ..first };
-            self.world.set_membership(site, Membership::Member);
-            self.world.configure(site, &config);
-            self.world.boot(site);
-            joining.push(site);
+            first_unhealthy(&region.world).map_or(Ok(()), Err)
+        })
+    }
+
+    fn start(&mut self, last: u64) {
+        for number in self.added + 1..=last {
+            let site = self.site(number);
+            if !self.world.is_up(site) {
+                self.world.set_membership(site, Membership::Member);
+                self.world.boot(site);
+            }
         }
-        for site in joining {
-            self.change_node(site, "add")?;
+    }
+
+    fn add(&mut self, last: u64) -> Result<(), String> {
+        for number in self.added + 1..=last {
+            let site = self.site(number);
+            if !self.world.is_up(site) {
+                self.start(number);
+                run_for(&mut self.world, CONNECT_DELAY);
+            }
+            if number == 1 {
+                self.wait_for(|region| region.check_healthy())?;
+            } else {
+                self.change_node(site, "add")?;
+            }
             self.members.push(site);
+            self.added = number;
         }
-        self.settle(size)
+        Ok(())
+    }
+
+    fn crash(&mut self, lost: Site) -> Result<(), String> {
+        self.packs_at_crash = self.packs();
+        let handles = self.world.handles(lost).ok_or("the node is not serving")?;
+        println!("{lost} leads the partitions {:?}.", handles.groups.led().keys());
+        drop(handles);
+        self.members.retain(|site| *site != lost);
+        self.world.crash(lost, 0);
+        let deadline = self.world.now() + FAILOVER_MAX;
+        self.wait_for(|region| region.check_replaced(lost))?;
+        if self.world.now() > deadline {
+            return Err(format!("the failover took longer than {FAILOVER_MAX:?}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the active packs, in the latest revision that any member has.
+    fn packs(&self) -> BTreeMap<PackId, Pack> {
+        let copies = self.members.iter().flat_map(|site| catalog(&self.world, *site));
+        let mut latest = BTreeMap::<PackId, Pack>::new();
+        for pack in copies {
+            if latest
+                .get(&pack.id)
+                .is_none_or(|known| known.revision < pack.revision)
+            {
+                latest.insert(pack.id, pack);
+            }
+        }
+        latest.retain(|_, pack| pack.is_active());
+        latest
+    }
+
+    /// Waits until every shard is on the disk of a member, and prints the spread of the new shards.
+    fn repair(&mut self, lost: Site) -> Result<(), String> {
+        self.wait_for(|region| {
+            for shard in region.packs().values().flat_map(Pack::shards) {
+                let holder = region.members.iter().find(|site| site.node == shard.node);
+                if holder
+                    .is_none_or(|site| !region.world.machine(*site).disk.shards.ids().contains(&shard.id))
+                {
+                    return Err(format!("shard {} of {} is missing", shard.id, shard.node));
+                }
+            }
+            Ok(())
+        })?;
+        let before: Vec<_> = self.packs_at_crash.values().flat_map(Pack::shards).collect();
+        let packs = self.packs();
+        let kept = packs
+            .values()
+            .filter(|pack| self.packs_at_crash.contains_key(&pack.id));
+        let rebuilt = kept
+            .flat_map(Pack::shards)
+            .filter(|shard| !before.contains(shard));
+        let holders: Vec<_> = rebuilt.map(|shard| shard.node).collect();
+        println!(
+            "{lost} had {} of {} shards. The region rewrote {}, and at most {} on one node.",
+            before.iter().filter(|shard| shard.node == lost.node).count(),
+            before.len(),
+            holders.len(),
+            volumes::most_frequent(&holders)
+        );
+        Ok(())
     }
 
     /// Repeats the command like an operator, because another change may be in progress.
     fn change_node(&mut self, site: Site, verb: &str) -> Result<(), String> {
         let path = format!("/v1/cluster/nodes/{}/{verb}", site.node);
-        self.wait_for(|region| region.request("POST", &path, String::new()).map(drop))?;
-        Ok(())
+        self.wait_for(|region| region.request("POST", &path, String::new()).map(drop))
     }
 
     /// Waits until all nodes are healthy, and hold and lead the groups that the placement assigns.
-    fn settle(&mut self, largest_size: u64) -> Result<(), String> {
+    fn settle(&mut self) -> Result<(), String> {
         let first = self.members[0];
         let config = &self.world.machine(first).cluster;
         let factor = config
             .region(&first.region)
             .expect("the region is configured")
             .replication_factor();
-        let layout = Layout::new(config.partitions, SplitLevel::for_nodes(largest_size as usize));
+        let layout = Layout::new(config.partitions, SplitLevel::for_nodes(self.added as usize));
         let ids = self.members.iter().filter_map(|site| self.world.member(*site));
         let members = ids.map(|member| (member, NodeRole::Active)).collect();
         let plan = MembershipPlan::new(layout, factor, members, &BTreeMap::new());
         self.wait_for(|region| {
             region.check_placed(&plan)?;
             region.check_healthy()
-        })?;
-        Ok(())
+        })
     }
 
     fn check_placed(&self, plan: &MembershipPlan) -> Result<(), String> {
@@ -228,8 +402,13 @@ impl Region {
         Ok(())
     }
 
-    fn check_records(&mut self) -> Result<(), String> {
-        for key in 0..RECORDS {
+    fn verify(&mut self) -> Result<(), String> {
+        for number in 0..self.objects {
+            if self.send(s3_request(Method::GET, &object_path(number), Bytes::new()))? != content(number) {
+                return Err(format!("object {number} has changed"));
+            }
+        }
+        for key in 0..self.records {
             let found = self.request("GET", &record_path(key), String::new())?;
             if found != record_value(key) {
                 return Err(format!("record {key} has changed to {found:?}"));
@@ -238,21 +417,19 @@ impl Region {
         Ok(())
     }
 
-    /// Prints one row for the idle region, and checks the limits.
-    fn measure(&mut self, label: &str) {
-        let totals = |world: &World| [world.fabric().sent_frames(), world.fabric().sent_bytes()];
-        let before = totals(&self.world);
-        self.advance(WINDOW);
-        let after = totals(&self.world);
-        let [(messages_mean, messages_max), (bytes_mean, bytes_max)] = [0, 1].map(|kind| {
-            let rates = self.members.iter().map(|site| {
-                let sent = after[kind][site].checked_sub(before[kind][site]);
-                sent.expect("an idle region keeps its connections") / WINDOW.as_secs()
-            });
-            let mean = rates.clone().sum::<u64>() / self.members.len() as u64;
-            (mean, rates.max().unwrap_or(0))
-        });
-        let groups: Vec<_> = self.world.layout(self.members[0]).groups().collect();
+    /// Prints the traffic since the last row, and returns whether it meets the limits for idle nodes.
+    fn print_row(&self, label: &str, elapsed: Duration) -> bool {
+        let mut traffic = self.world.fabric().take_traffic();
+        traffic.retain(|site, _| self.world.is_up(*site));
+        let rates = |counts: Vec<u64>| {
+            let mean = counts.iter().sum::<u64>() / counts.len().max(1) as u64;
+            let max = counts.into_iter().max().unwrap_or(0);
+            [mean, max].map(|count| count * 1000 / elapsed.as_millis() as u64)
+        };
+        let [messages_mean, messages_max] = rates(traffic.values().map(|sent| sent.frames).collect());
+        let [bytes_mean, bytes_max] = rates(traffic.values().map(|sent| sent.bytes).collect());
+        let busiest = traffic.iter().max_by_key(|(_, sent)| sent.bytes);
+        let groups: Vec<_> = self.world.layout(self.site(1)).groups().collect();
         let mut held = 0;
         let mut led = 0;
         for handles in self.members.iter().filter_map(|site| self.world.handles(*site)) {
@@ -269,57 +446,54 @@ impl Region {
                 .max(led);
         }
         println!(
-            "| {label} | {} | {held} | {led} | {messages_mean} | {messages_max} | {bytes_mean} | {bytes_max} |",
-            groups.len()
+            "| {label} | {:.2} | {} | {held} | {led} | {messages_mean} | {messages_max} | {bytes_mean} \
+             | {bytes_max} | {} |",
+            elapsed.as_secs_f64(),
+            groups.len(),
+            busiest.map_or("", |(site, _)| site.as_str())
         );
-        if held > GROUPS_HELD_MAX
-            || messages_max > MESSAGES_PER_SECOND_MAX
-            || bytes_max > BYTES_PER_SECOND_MAX
-        {
-            let detail = format!(
-                "in row {label}, a node exceeds {GROUPS_HELD_MAX} groups, {MESSAGES_PER_SECOND_MAX} \
-                 messages/s or {BYTES_PER_SECOND_MAX} bytes/s"
-            );
-            self.world.recorder().report_violation("growth", detail);
-        }
+        held <= GROUPS_HELD_MAX
+            && messages_max <= MESSAGES_PER_SECOND_MAX
+            && bytes_max <= BYTES_PER_SECOND_MAX
+    }
+
+    fn request(&mut self, method: &str, path: &str, body: String) -> Result<Bytes, String> {
+        let request = Request::builder().method(method).uri(path).body(Body::from(body));
+        self.send(request.map_err(|error| error.to_string())?)
     }
 
     /// Sends a request to the first node, and returns the body of a successful response.
-    fn request(&mut self, method: &str, path: &str, body: String) -> Result<Bytes, String> {
-        let request = Request::builder().method(method).uri(path).body(Body::from(body));
-        match call(
-            &mut self.world,
-            self.members[0].region,
-            request.expect("the request is valid"),
-        ) {
+    fn send(&mut self, request: Request<Body>) -> Result<Bytes, String> {
+        let label = format!("{} {}", request.method(), request.uri());
+        let region = self.site(1).region;
+        match call(&mut self.world, region, request) {
             CallResult::Responded(response) if response.status().is_success() => Ok(response.into_body()),
-            other => Err(format!("{method} {path} failed: {other:?}")),
+            other => Err(format!("{label} failed: {other:?}")),
         }
     }
 
-    /// Returns the time until `check` succeeds, or its last error after [`SETTLE_TIMEOUT`].
-    fn wait_for(&mut self, check: impl Fn(&mut Self) -> Result<(), String>) -> Result<Duration, String> {
+    /// Waits until `check` succeeds. Returns its last error after the timeout.
+    fn wait_for(&mut self, check: impl Fn(&mut Self) -> Result<(), String>) -> Result<(), String> {
         let started = self.world.now();
         let mut reported = started;
         while let Err(problem) = check(self) {
-            if self.world.now() - started > SETTLE_TIMEOUT {
+            let elapsed = self.world.now() - started;
+            if elapsed > self.timeout {
                 return Err(problem);
             }
             if self.world.now() - reported >= PROGRESS_INTERVAL {
                 reported = self.world.now();
                 eprintln!("waiting at {reported}: {problem}");
             }
-            self.advance(POLL_INTERVAL);
+            let pause = elapsed.clamp(self.world.tick, POLL_INTERVAL);
+            run_for(&mut self.world, pause);
         }
-        Ok(self.world.now() - started)
+        Ok(())
     }
+}
 
-    fn advance(&mut self, duration: Duration) {
-        let end = self.world.now() + duration;
-        while self.world.now() < end {
-            self.world.step();
-        }
-    }
+fn object_path(number: u64) -> String {
+    format!("/objects/key-{number}")
 }
 
 fn record_path(key: u64) -> String {

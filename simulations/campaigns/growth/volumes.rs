@@ -26,8 +26,8 @@ const SHARD_SKEW_MAX: f64 = 1.15;
 const REPAIR_SKEW_MAX: f64 = 2.0;
 
 /// Prints the tables for a region that grows to `nodes` nodes.
-pub fn check(nodes: u64) -> Result<(), String> {
-    check_partitions(nodes)?;
+pub fn check(nodes: u64, partitions: PartitionCount) -> Result<(), String> {
+    check_partitions(nodes, partitions)?;
     println!(
         "\n| Nodes | Scheme | Fullest node, TB | Moved for a new node, TB | Rebuilt after a loss, TB \
          | Most read from a node, TB | Most written to a node, TB |\n{}|",
@@ -45,8 +45,7 @@ fn node(number: u64) -> NodeId {
 }
 
 /// Returns the replicas of all partitions in a region of `nodes` nodes.
-fn replicas(nodes: u64) -> BTreeSet<(NodeId, PartitionId)> {
-    let partitions = PartitionCount::new(limits::NEW_CLUSTER_PARTITIONS).expect("the default is valid");
+fn replicas(nodes: u64, partitions: PartitionCount) -> BTreeSet<(NodeId, PartitionId)> {
     let layout = Layout::new(partitions, SplitLevel::for_nodes(nodes as usize));
     let factor = ReplicationFactor::for_region(None, nodes as usize).expect("the default is valid");
     let member = |number| MemberId {
@@ -67,15 +66,15 @@ fn replicas(nodes: u64) -> BTreeSet<(NodeId, PartitionId)> {
 }
 
 /// Adds one node at a time. No node may hold twice its share of the partitions.
-fn check_partitions(nodes: u64) -> Result<(), String> {
+fn check_partitions(nodes: u64, partitions: PartitionCount) -> Result<(), String> {
     println!(
         "| Nodes | Partitions per node, mean | Partitions per node, maximum | Copied for the last node \
          | Most copied to one node |\n{}|",
         "|--:".repeat(5)
     );
-    let mut previous = replicas(1);
+    let mut previous = replicas(1, partitions);
     for size in 2..=nodes {
-        let current = replicas(size);
+        let current = replicas(size, partitions);
         let mean = current.len() as f64 / size as f64;
         let most = most_frequent(current.iter().map(|(node, _)| node));
         if most > 2.0 * mean {
@@ -168,7 +167,7 @@ fn check_stripes(nodes: u64) -> Result<(), String> {
 }
 
 /// Returns the number of occurrences of the most frequent node.
-fn most_frequent<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> f64 {
+pub fn most_frequent<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> f64 {
     let mut counts: BTreeMap<NodeId, u32> = BTreeMap::new();
     for node in nodes {
         *counts.entry(*node).or_default() += 1;

@@ -10,8 +10,8 @@ use atoll_cluster::state::{Continuity, NodeTable};
 use atoll_core::format::group::{GroupRequest, GroupResponse, NodeRaftReport};
 use atoll_core::inject_bug;
 use atoll_core::model::consensus::{
-    GroupId, MemberId, REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin, ReplicaReport,
-    TORN_LOG_TIMEOUT_MS,
+    GroupId, MemberId, REGION_GROUP, REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin,
+    ReplicaReport, TORN_LOG_TIMEOUT_MS,
 };
 use atoll_core::model::ids::{Incarnation, NodeId};
 use atoll_core::model::time::Tick;
@@ -31,6 +31,12 @@ use crate::raft::{Group, awaited_rebuild};
 /// round of requests by this much.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Largest region in which a node queries all nodes for all groups, which takes 100 reports.
+const FULL_SURVEY_NODES_MAX: usize = 9;
+/// Time after which a partial survey extends to all nodes. Covers the slowest heartbeats and an
+/// election.
+const PARTIAL_SURVEY_MS: u64 = 5_000;
+
 /// The outcome of a group's survey.
 struct RejoinDecision {
     rejoin: Rejoin,
@@ -42,6 +48,9 @@ struct Pending {
     survey: RecoverySurvey,
     /// Time at which reports from a majority of the voters first became available.
     quorum_at: Option<Tick>,
+    since: Tick,
+    /// Whether the current round queries only the group's leader and voters (decision 0152).
+    is_partial: bool,
 }
 
 /// Runs both sides of the survey with which a restarted node rejoins its groups.
@@ -68,7 +77,11 @@ impl RecoverySurveyor {
         while !pending.is_empty() {
             retrier.pause().await;
             let mut reachable = BTreeSet::new();
-            for node in self.survey(&pending.keys().copied().collect()).await {
+            let queries = self.next_queries(&mut pending);
+            for node in self
+                .collect_reports(queries, &pending.keys().copied().collect())
+                .await
+            {
                 reachable.extend(node.reachable);
                 for (id, report) in node.replicas {
                     if let Some(group) = pending.get_mut(&id) {
@@ -80,7 +93,7 @@ impl RecoverySurveyor {
                 let RejoinDecision {
                     rejoin,
                     starts_incarnation,
-                } = self.decide(group, &reachable)?;
+                } = self.decide(*id, group, &reachable)?;
                 let id = *id;
                 let rejoined = self.rejoin(id, rejoin);
                 Some(async move { rejoined.await.then_some((id, starts_incarnation)) })
@@ -108,16 +121,51 @@ impl RecoverySurveyor {
     /// Returns a survey for each current group that has not recovered, reusing those in `previous`.
     /// Rejoining a recovered group could depose its leader and start a needless incarnation.
     fn pending_groups(&self, mut previous: BTreeMap<GroupId, Pending>) -> BTreeMap<GroupId, Pending> {
+        let now = self.consensus.now();
         let new = |group: &GroupState| {
             let pending = previous.remove(&group.id()).unwrap_or_else(|| Pending {
                 survey: RecoverySurvey::new(self.consensus.local_id),
                 quorum_at: None,
+                since: now,
+                is_partial: false,
             });
             (group.id(), pending)
         };
         let state = self.consensus.lock();
         let recovering = state.groups().filter(|group| !group.recovery.is_finished);
         recovering.map(new).collect()
+    }
+
+    /// Returns the groups on which each node should report in the next round. A large region has
+    /// about as many groups as nodes, so only the local replicas involve all nodes.
+    fn next_queries(&self, pending: &mut BTreeMap<GroupId, Pending>) -> BTreeMap<NodeId, BTreeSet<GroupId>> {
+        let now = self.consensus.now();
+        let all: BTreeSet<NodeId> = self.nodes.ids().collect();
+        let allows_partial = all.len() >= FULL_SURVEY_NODES_MAX && !self.forces_new_incarnation;
+        let mut queries = BTreeMap::<NodeId, BTreeSet<GroupId>>::new();
+        for (id, group) in pending {
+            let is_local = self
+                .consensus
+                .lock()
+                .group(*id)
+                .is_some_and(GroupState::has_membership);
+            group.is_partial = allows_partial
+                && !is_local
+                && *id != REGION_GROUP
+                && now.millis_since(group.since) < PARTIAL_SURVEY_MS;
+            let sources = if group.is_partial {
+                let leader = self.partitions.leader(*id);
+                leader
+                    .map(|leader| group.survey.sources(leader))
+                    .unwrap_or_default()
+            } else {
+                all.clone()
+            };
+            for node in sources.intersection(&all) {
+                queries.entry(*node).or_default().insert(*id);
+            }
+        }
+        queries
     }
 
     /// Drops the requirement that a candidate must have the longest log reported during recovery,
@@ -144,9 +192,19 @@ impl RecoverySurveyor {
 
     /// Collects reports on `groups` from this node and from every node that responds.
     pub(super) async fn survey(&self, groups: &BTreeSet<GroupId>) -> Vec<NodeRaftReport> {
-        let request = &GroupRequest::Survey(groups.clone());
-        let requests = broadcast(self.nodes.ids(), |node| async move {
-            let call = self.client.call_node(node, request, SURVEY_TIMEOUT);
+        let queries = self.nodes.ids().map(|node| (node, groups.clone())).collect();
+        self.collect_reports(queries, groups).await
+    }
+
+    /// Collects the responses to `queries`, and this node's report on `groups`.
+    async fn collect_reports(
+        &self,
+        queries: BTreeMap<NodeId, BTreeSet<GroupId>>,
+        groups: &BTreeSet<GroupId>,
+    ) -> Vec<NodeRaftReport> {
+        let requests = broadcast(queries, |(node, wanted)| async move {
+            let request = GroupRequest::Survey(wanted);
+            let call = self.client.call_node(node, &request, SURVEY_TIMEOUT);
             match call.await {
                 Ok(GroupResponse::Surveyed(report)) if report.member.node == node => Some(report),
                 _ => None,
@@ -158,7 +216,18 @@ impl RecoverySurveyor {
     }
 
     /// Returns how to rejoin a group, or `None` while more reports are needed.
-    fn decide(&self, group: &mut Pending, reachable: &BTreeSet<NodeId>) -> Option<RejoinDecision> {
+    fn decide(
+        &self,
+        id: GroupId,
+        group: &mut Pending,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Option<RejoinDecision> {
+        if group.is_partial {
+            return Some(RejoinDecision {
+                rejoin: group.survey.rejoin_under(self.partitions.leader(id)?)?,
+                starts_incarnation: false,
+            });
+        }
         if let Some(rejoin) = group.survey.rejoin().filter(|_| !self.forces_new_incarnation) {
             return Some(RejoinDecision {
                 rejoin,

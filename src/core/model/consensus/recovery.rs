@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::consensus::member::MemberId;
 use crate::model::consensus::membership::Members;
 use crate::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
-use crate::model::ids::Incarnation;
+use crate::model::ids::{Incarnation, NodeId};
 
 /// Maximum time that a recovering node waits for the remaining reachable voters to report their
 /// Raft state, once a majority has reported.
@@ -158,6 +158,22 @@ impl RecoverySurvey {
         voters.filter(|voter| !self.reports.contains_key(voter))
     }
 
+    /// Returns the nodes whose reports [`Self::rejoin_under`] needs, as far as they are known.
+    #[must_use]
+    pub fn sources(&self, leader: NodeId) -> BTreeSet<NodeId> {
+        let voters = self.voters().iter().flatten();
+        voters.map(|voter| voter.node).chain([leader]).collect()
+    }
+
+    /// Like [`Self::rejoin`], for a survey that queried only the [sources](Self::sources). `leader`
+    /// must have sent heartbeats as the leader since this node started, and must have the highest
+    /// vote. Otherwise the reported voters could be outdated.
+    #[must_use]
+    pub fn rejoin_under(&self, leader: NodeId) -> Option<Rejoin> {
+        self.rejoin()
+            .filter(|rejoin| rejoin.vote.1.node() == Some(leader))
+    }
+
     /// Returns the state that this node must adopt to rejoin the group in the current incarnation.
     /// Returns `None` if the reports do not cover every vote and log entry that the node could have
     /// lost.
@@ -276,6 +292,20 @@ mod tests {
             assert_eq!(survey.rejoin().is_some(), keeps, "{voters} {recovered:?}");
         }
         assert!(!survey("a b c", &[], &[]).has_quorum());
+    }
+
+    #[test]
+    fn partial_survey_needs_the_current_leader_and_a_majority() {
+        let [b, c, d] = ["b", "c", "d"].map(|name| member(name).node);
+        let mut survey = RecoverySurvey::new(member("a"));
+        survey.insert(member("a"), ReplicaReport::default());
+        assert_eq!(survey.sources(b), BTreeSet::from([b]));
+        survey.insert(member("b"), report("b c d", 9, true));
+        assert_eq!(survey.sources(b), BTreeSet::from([b, c, d]));
+        assert_eq!(survey.rejoin_under(b), None);
+        survey.insert(member("c"), report("b c d", 8, true));
+        assert_eq!(survey.rejoin_under(b).unwrap().required_log, Some(position(7, 9)));
+        assert_eq!(survey.rejoin_under(c), None);
     }
 
     #[test]

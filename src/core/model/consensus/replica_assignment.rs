@@ -16,6 +16,7 @@
 //! Balance takes priority over minimal movement. Adding or removing a node can also move replicas
 //! between other nodes, including several replicas of one group.
 
+use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -40,6 +41,18 @@ pub(crate) struct ReplicaAssignmentNode {
     pub(crate) zone: Option<Zone>,
 }
 
+type Inputs = (Layout, ReplicationFactor, Vec<ReplicaAssignmentNode>);
+type Assignment = BTreeMap<GroupId, Vec<NodeId>>;
+
+/// Number of cached assignments. Covers the views of nodes that lag behind a batch of joins.
+const RECENT_MAX: usize = 64;
+
+thread_local! {
+    /// The latest assignments in a simulation, whose nodes share a thread and would each repeat
+    /// the same computation.
+    static RECENT: RefCell<Vec<(Inputs, Assignment)>> = const { RefCell::new(Vec::new()) };
+}
+
 /// Returns the nodes that hold each group, in leader preference order. If there are fewer nodes
 /// than `factor`, every node holds every group.
 #[must_use]
@@ -47,7 +60,23 @@ pub(crate) fn place(
     layout: Layout,
     factor: ReplicationFactor,
     nodes: &[ReplicaAssignmentNode],
-) -> BTreeMap<GroupId, Vec<NodeId>> {
+) -> Assignment {
+    if !cfg!(feature = "simulation") {
+        return compute(layout, factor, nodes);
+    }
+    RECENT.with_borrow_mut(|recent| {
+        let inputs = (layout, factor, nodes.to_vec());
+        if let Some((_, assignment)) = recent.iter().find(|(known, _)| *known == inputs) {
+            return assignment.clone();
+        }
+        let assignment = compute(layout, factor, nodes);
+        recent.insert(0, (inputs, assignment.clone()));
+        recent.truncate(RECENT_MAX);
+        assignment
+    })
+}
+
+fn compute(layout: Layout, factor: ReplicationFactor, nodes: &[ReplicaAssignmentNode]) -> Assignment {
     let count = factor.get().min(nodes.len());
     let mut nodes = nodes.to_vec();
     nodes.sort_by_key(|node| node.id);

@@ -1,0 +1,67 @@
+//! The steps of a growth run, and their syntax for `--steps`.
+
+use std::fmt::Write as _;
+
+use clap::Parser;
+
+/// One line of a script, such as `add 27`. Nodes are numbered from 1.
+#[derive(Debug, Parser)]
+#[command(no_binary_name = true)]
+pub enum Step {
+    /// Compute the movement of 100 TB per node.
+    Volumes,
+    /// Change an option for the next `list`.
+    Set {
+        table: String,
+        key: String,
+        value: String,
+    },
+    /// List this many nodes in the configuration, and reload the running nodes.
+    List { nodes: u64 },
+    /// Start the nodes up to this number, without adding them to the region.
+    Start { last: u64 },
+    /// Start and add the nodes up to this number, without waiting for their replicas.
+    Add { last: u64 },
+    /// Wait until the groups match the placement and all nodes are healthy.
+    Settle,
+    /// Write records.
+    Write { records: u64 },
+    /// Upload objects of one chunk each.
+    Upload { objects: u64 },
+    /// Wait until this many packs are erasure-coded.
+    Pack { packs: usize },
+    /// Read all records and objects back.
+    Verify,
+    /// Let time pass.
+    Wait { seconds: u64 },
+    /// Check the limits for an idle node.
+    Idle,
+    /// Kill a node, and wait until all other nodes route to new leaders.
+    Crash { node: u64 },
+    /// Start a crashed node again.
+    Restart { node: u64 },
+    /// Remove a crashed node from the region.
+    Remove { node: u64 },
+    /// Wait until all shards of a removed node have been rebuilt.
+    Repair { node: u64 },
+    /// Send a request to the first node, and print the response.
+    Request { method: String, path: String },
+}
+
+/// Returns the script that grows a region to `nodes` nodes, and then loses a node.
+pub fn default_script(nodes: u64) -> String {
+    let mut script = "volumes\nset storage pack_after_ms 400\nset storage pack_interval_ms 10000\n\
+                      list 1\nadd 1\nwrite 64\n"
+        .to_owned();
+    for size in super::sizes(nodes).filter(|size| *size < nodes) {
+        let _ = write!(script, "list {size}\nadd {size}\nsettle\nidle\n");
+    }
+    let _ = write!(
+        script,
+        "list {nodes}\nadd {}\nsettle\nadd {nodes}\nsettle\nidle\nupload {nodes}\npack {}\n\
+         crash 2\nverify\nidle\nremove 2\nsettle\nrepair 2\nverify\n",
+        nodes - 1,
+        nodes / 3
+    );
+    script
+}

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_core::model::cluster::poll_spacing;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{Pack, PackId, PackState};
 use atoll_core::model::{RequestError, limits};
@@ -51,10 +52,14 @@ pub(super) struct CompactionWorker {
 
 impl CompactionWorker {
     pub(super) fn new(compactor: Compactor) -> Self {
+        // Every node responds to the surveys of all custodians, so patrols slow down like polls.
+        let slowdown = poll_spacing(compactor.region.config.nodes().len())
+            .as_secs_f64()
+            .max(1.0);
         let pace = Pace {
             polling: POLLED_CHUNKS,
             patrol_min: 0,
-            period: compactor.region.options.scrub_interval,
+            period: compactor.region.options.scrub_interval.mul_f64(slowdown),
         };
         Self {
             compactor,

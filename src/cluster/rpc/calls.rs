@@ -10,14 +10,14 @@ use std::time::Duration;
 use atoll_core::format::packs::{PackHints, PackRequest, ReferenceSurvey, ReleaseSurvey};
 use atoll_core::format::{
     BarrierRequest, ChunkRequest, DepartureRequest, DurabilityRequest, HeldPartitions, LogEnd, LogPage,
-    LogRequest, NodeDurabilityReport, PeerRequest, RelayOutcome, SurveyCounts, SurveyStep,
+    LogRequest, NodeDurabilityReport, PeerRequest, RelayOutcome, StripeStep, SurveyCounts, SurveyStep,
 };
 use atoll_core::model::causality::{Frontier, SessionToken};
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::cluster::{Epoch, ExposureReport, LinkUsage, Proposal, RegionVectors, Vote};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::objects::{
-    ChunkId, ChunkScope, Evidence, PackChange, PackDescription, QuarantineAction, QuarantineReport,
+    ChunkId, ChunkScope, Evidence, PackChange, PackDescription, PackId, QuarantineAction, QuarantineReport,
     Reclaimable, Shard, ShardId, ShardState, SlotPage, SlotQuery, SlotSet, StorageReport, Tier,
 };
 use atoll_core::model::records::{RowId, Version};
@@ -120,6 +120,8 @@ define_rpcs! {
     FindReferrers(ids: Vec<ChunkId>) -> RpcResult<BTreeSet<RowId>> = DurabilityRequest::Referrers(ids);
     RunSurveyStep(step: Box<SurveyStep>) -> RpcResult<(SurveyCounts, Option<ChunkId>)> =
         DurabilityRequest::Step(step);
+    VerifyStripes(step: Box<StripeStep>) -> RpcResult<(SurveyCounts, Option<PackId>)> =
+        DurabilityRequest::VerifyStripes(step);
     QueueIncomplete(ids: Vec<ChunkId>) -> RpcResult<()> = DurabilityRequest::QueueIncomplete(ids);
 }
 

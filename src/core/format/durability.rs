@@ -10,7 +10,7 @@ use crate::model::durability::{Check, DurabilityFindings, Elsewhere, Redundancy}
 use crate::model::health::{Condition, Subject};
 use crate::model::ids::NodeId;
 use crate::model::limits;
-use crate::model::objects::{ChunkId, ShardId, StorageReport};
+use crate::model::objects::{ChunkId, PackId, ShardId, SlotSet, StorageReport};
 use crate::model::partitions::PartitionSet;
 use crate::model::records::RowId;
 
@@ -35,6 +35,8 @@ pub enum DurabilityRequest {
     Step(Box<SurveyStep>),
     /// Queues the chunks that the node references, so that surveys of changes examine them.
     QueueIncomplete(Vec<ChunkId>),
+    /// Returns [`SurveyCounts`] with the corrupt shards of the next stripes, and the next cursor.
+    VerifyStripes(Box<StripeStep>),
 }
 
 /// The partition replicas on one node.
@@ -101,6 +103,17 @@ pub struct SurveyStep {
     pub scope: SurveyScope,
     pub check: Option<Check>,
     pub after: Option<ChunkId>,
+}
+
+/// A request to read the shards on which a check relies, for the next packs in some catalog slots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StripeStep {
+    pub roster: SurveyRoster,
+    pub slots: SlotSet,
+    pub check: Check,
+    /// The last revision before the survey at which the catalog lost a slot.
+    pub last_reset: Option<u64>,
+    pub after: Option<PackId>,
 }
 
 /// The totals of a part of a survey.

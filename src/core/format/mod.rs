@@ -51,8 +51,8 @@ pub use chunks::{
     SegmentUsage, decode_owner_bytes, encode_owner_bytes,
 };
 pub use durability::{
-    DurabilityRequest, HeldPartitions, NodeDurabilityReport, SurveyCounts, SurveyResult, SurveyRoster,
-    SurveyScope, SurveyStep,
+    DurabilityRequest, HeldPartitions, NodeDurabilityReport, StripeStep, SurveyCounts, SurveyResult,
+    SurveyRoster, SurveyScope, SurveyStep,
 };
 pub use fenced::{FencedMembers, decode_fenced, encode_fenced};
 pub use heartbeat::{Acknowledgement, HealthSample, HeartbeatNumber, NodeHeartbeat, RepeatedHeartbeat};

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::{DiskState, Pack, PackId, ShardHealth, StorageReport, weighted_score};
+use atoll_core::model::objects::{
+    DiskState, Pack, PackId, ShardHealth, SlotSet, StorageReport, weighted_score,
+};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::{RequestError, limits};
 
 use crate::erasure_coding::agenda::{Agenda, Step, Summary};
@@ -49,6 +52,23 @@ impl Custody {
     pub(super) fn is_local(&self, pack: PackId) -> bool {
         self.custodian(pack) == Some(self.local)
     }
+}
+
+/// Returns the slots whose cold objects this node sweeps. Each slot goes to one reachable owner. The
+/// leader of the system partition sweeps the other slots, and all slots of an unsharded catalog.
+pub(crate) fn cold_share(region: &PackRegion) -> SlotSet {
+    let custody = Custody::of(region);
+    let is_sharded = !custody.slots.owners.is_empty();
+    let is_leader = region.groups.leads_group(SYSTEM_PARTITION);
+    let mut share = SlotSet::default();
+    for slot in 0..=u8::MAX {
+        let first = PackId(u64::from(slot) << (u64::BITS - u8::BITS));
+        let owner = is_sharded.then(|| custody.custodian(first)).flatten();
+        if owner.map_or(is_leader, |owner| owner == custody.local) {
+            share.insert(slot);
+        }
+    }
+    share
 }
 
 /// The properties of a node on which the placement and the health of its shards depend.

@@ -6,7 +6,9 @@ use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::durability::{Elsewhere, Holders, Redundancy};
 use atoll_core::model::health::Subject;
-use atoll_core::model::objects::{ChunkId, Pack, PackId, ShardHealth, ShardId, ShardState};
+use atoll_core::model::objects::{
+    ChunkId, Pack, PackId, PackState, ShardHealth, ShardId, ShardState, SlotSet, Stripe,
+};
 
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::reader::PackReader;
@@ -67,6 +69,36 @@ impl<'a> PackInspector<'a> {
             self.inspected.get(&pack.id).cloned()
         });
         Ok(copies.collect())
+    }
+
+    /// Returns the finished stripes on the next page of the packs in `slots`, and advances the cursor.
+    /// Omits the shards that their holders report as missing or corrupt.
+    pub async fn next_stripes(
+        &mut self,
+        slots: SlotSet,
+        after: &mut Option<PackId>,
+    ) -> Result<Vec<(Stripe, Redundancy)>, RequestError> {
+        let cursor = *after;
+        let region = &self.reader.region;
+        let mut packs = region
+            .catalog(move |catalog| catalog.page_in(slots, cursor))
+            .await?;
+        *after = packs.last().map(|pack| pack.id);
+        packs.retain(|pack| slots.contains(pack.id.bucket()) && !matches!(pack.state, PackState::Writing(_)));
+        let shards: Vec<_> = packs.iter().flat_map(Pack::shards).copied().collect();
+        let states = self.reader.probe(shards).await;
+        let mut stripes = Vec::new();
+        for pack in packs {
+            let data = self.redundancy(&pack, &states);
+            let Some(mut stripe) = pack.stripe else { continue };
+            stripe.shards.retain(|shard| {
+                states
+                    .get(&shard.id)
+                    .is_none_or(|state| *state == ShardState::Present)
+            });
+            stripes.push((stripe, data));
+        }
+        Ok(stripes)
     }
 
     fn redundancy(&mut self, pack: &Pack, states: &BTreeMap<ShardId, ShardState>) -> Redundancy {

@@ -37,7 +37,7 @@ pub(crate) mod catalog_share;
 mod codec;
 mod compaction_worker;
 mod compactor;
-mod custody;
+pub(crate) mod custody;
 mod evidence;
 mod hints;
 mod inspector;

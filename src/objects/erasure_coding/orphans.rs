@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::calls;
 use atoll_core::model::objects::{
-    Amount, Chunk, ChunkId, ChunkOwner, Pack, PackChange, PackContents, PackId, Remainder, ShardState, Tier,
-    UnknownKind,
+    Amount, Chunk, ChunkId, ChunkOwner, Pack, PackChange, PackContents, PackId, Remainder, ShardState,
+    SlotSet, Tier, UnknownKind,
 };
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::Clock as _;
@@ -47,6 +47,14 @@ impl Held {
     pub(crate) fn add(&mut self, pack: PackId, bytes: u64) {
         self.packs.insert(pack);
         self.amount.record(bytes);
+    }
+
+    /// Like [`Self::add`], but leaves the reporting of packs outside `share` to other nodes.
+    pub(crate) fn add_within(&mut self, share: SlotSet, pack: PackId, bytes: u64) {
+        self.packs.insert(pack);
+        if share.contains(pack.bucket()) {
+            self.amount.record(bytes);
+        }
     }
 
     /// Reports the result of a complete scan, and removes the records of all other packs.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::model::durability::DurabilityState;
 use atoll_core::model::objects::{Amount, QuarantineAction, QuarantineReport, UnknownKind};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -30,6 +31,7 @@ struct State {
     served: [u64; 2],
     errors: [Option<String>; 2],
     should_expire: bool,
+    has_unreadable_data: bool,
     adopted: u64,
     held: BTreeMap<UnknownKind, Amount>,
 }
@@ -71,6 +73,16 @@ impl SweepState {
         state.served[ticket.sweep as usize] = ticket.requests;
         state.errors[ticket.sweep as usize] = error;
         state.held = held;
+    }
+
+    /// Records the state of object data in the region's latest durability survey.
+    pub fn on_survey(&self, chunks: Option<DurabilityState>) {
+        self.state.lock().has_unreadable_data = chunks >= Some(DurabilityState::Unavailable);
+    }
+
+    /// Returns whether the rows of any node need data that this node's sweeps may find.
+    pub(crate) fn has_unreadable_data(&self) -> bool {
+        self.state.lock().has_unreadable_data
     }
 
     pub(crate) fn on_adopted(&self) {

@@ -8,16 +8,16 @@ use atoll_core::format::keys::chunks as keys;
 use atoll_core::model::RequestError;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::objects::{
-    Amount, COLD_AFTER_DAYS, ChunkOwner, DiskState, Pack, PackId, PackState, Remainder, ShardId, Tier,
-    UnknownKind,
+    Amount, COLD_AFTER_DAYS, ChunkOwner, DiskState, Pack, PackId, PackState, Remainder, ShardId, SlotSet,
+    Tier, UnknownKind,
 };
-use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::{Durability, commit};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_storage::expired_accesses;
 use tokio::time::Instant;
 
+use crate::erasure_coding::custody::cold_share;
 use crate::erasure_coding::orphans::Orphans;
 use crate::erasure_coding::region::{PackRegion, RetirementCause, unavailable};
 use crate::erasure_coding::shard_sweep::ShardSweep;
@@ -56,6 +56,8 @@ pub(crate) fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
     let cold = ColdSweeper {
         writer: Arc::clone(writer),
         scanned_at: None,
+        scanned: SlotSet::default(),
+        listed_at: None,
         pause: Duration::ZERO,
     };
     supervisor.spawn_worker(Spec::new("cold-sweeper"), schedule, move || cold.clone());
@@ -90,7 +92,7 @@ pub(crate) async fn erase(
 ) -> Result<Remainder, RequestError> {
     let orphans = Orphans::new(writer, Some(owners));
     ShardSweep::run(&orphans).await?;
-    ColdSweep::run(&orphans, Directories::OfRegion, &mut None).await?;
+    ColdSweep::run(&orphans, Directories::OfRegion, SlotSet::ALL, &mut None).await?;
     // The markers contain the hashes of the erased chunks.
     writer.region.chunks.purge_markers().await.map_err(unavailable)?;
     Ok(orphans.remainder.into_inner())
@@ -290,44 +292,51 @@ impl Worker for ShardSweeper {
     }
 }
 
-/// Compares the cold store with the catalog, on the leader of the system partition.
+/// Compares this node's share of the cold store with the catalog.
 #[derive(Clone)]
 struct ColdSweeper {
     writer: Arc<PackWriter>,
     /// The end of the last successful scan.
     scanned_at: Option<Instant>,
+    /// The slots of that scan.
+    scanned: SlotSet,
+    /// The end of the last successful scan, including scans without slots.
+    listed_at: Option<Instant>,
     /// Minimum time between regular scans, which depends on their duration and on the number of packs.
     pause: Duration,
 }
 
 impl ColdSweeper {
-    async fn compare(&self, directories: Directories) -> Result<(), RequestError> {
+    async fn compare(&self, directories: Directories, slots: SlotSet) -> Result<(), RequestError> {
         let mut found = None;
-        let swept = ColdSweep::run(&Orphans::new(&self.writer, None), directories, &mut found).await;
+        let swept = ColdSweep::run(&Orphans::new(&self.writer, None), directories, slots, &mut found).await;
         // An object that cannot be adopted or deleted must not hide the loss of other objects.
         if let Some(found) = found {
-            self.retire_missing(found).await?;
+            self.retire_missing(slots, &found).await?;
         }
         swept
     }
 
-    /// Retires the packs whose objects are missing, unless `found` accounts for all packs.
-    async fn retire_missing(&self, found: u64) -> Result<(), RequestError> {
+    /// Retires the packs in `slots` whose objects are missing. `found` is sorted.
+    async fn retire_missing(&self, slots: SlotSet, found: &[PackId]) -> Result<(), RequestError> {
         let region = &self.writer.region;
-        if region
-            .catalog(|catalog| catalog.totals())
-            .await?
-            .is_none_or(|totals| totals.cold_packs <= found)
-        {
+        let totals = region.catalog(|catalog| catalog.totals()).await?;
+        if slots.is_empty() || totals.is_none_or(|totals| totals.cold_packs <= found.len() as u64) {
             return Ok(());
         }
         let mut after = None;
-        while let Some(packs) = region.next_page(&mut after).await? {
+        loop {
+            let packs = region
+                .catalog(move |catalog| catalog.page_in(slots, after))
+                .await?;
+            let Some(last) = packs.last() else { break };
+            after = Some(last.id);
             for pack in packs
                 .iter()
                 .filter(|pack| pack.tier == Tier::Cold && pack.is_active())
             {
-                if !self.writer.reader.is_in_cold_store(pack.id).await?
+                if found.binary_search(&pack.id).is_err()
+                    && !self.writer.reader.is_in_cold_store(pack.id).await?
                     && region.retire(pack, RetirementCause::Lost).await?.is_some()
                 {
                     tracing::error!(pack = %pack.id, "a pack is missing from the cold store; fetching its chunks from other regions");
@@ -342,28 +351,46 @@ impl Worker for ColdSweeper {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let region = &self.writer.region;
         let ticket = start_scan(region, Sweep::Cold);
-        let is_leader = region.groups.leads_group(SYSTEM_PARTITION);
-        // Other nodes list the store only to clear an error that they have recorded.
-        let has_failed = region.is_cold_store_failing();
-        let is_urgent = ticket.is_requested || Orphans::new(&self.writer, None).is_data_missing();
+        let share = if self.writer.reader.cold.is_some() && region.is_member() {
+            cold_share(region)
+        } else {
+            SlotSet::default()
+        };
+        let is_urgent = ticket.is_requested
+            || region.stats.sweeps.has_unreadable_data()
+            || Orphans::new(&self.writer, None).is_data_missing();
         let interval = region.options.pack_interval;
         let (directories, pause) = if is_urgent {
             (Directories::All, interval * URGENT_COLD_INTERVALS)
-        } else {
+        } else if share == self.scanned {
             (Directories::OfRegion, self.pause.max(interval * COLD_INTERVALS))
+        } else {
+            (Directories::OfRegion, interval * COLD_INTERVALS)
         };
         let is_due = ticket.is_requested || self.scanned_at.is_none_or(|at| at.elapsed() >= pause);
         let mut result = Ok(());
-        if is_due && region.is_member() && (is_leader || has_failed) {
+        if is_due && !share.is_empty() {
             let started = Instant::now();
-            result = Box::pin(self.compare(directories)).await;
+            result = Box::pin(self.compare(directories, share)).await;
             self.scanned_at = result.is_ok().then(Instant::now);
+            self.scanned = share;
+            self.listed_at = self.scanned_at;
             self.pause = IDLE_THROTTLE.at_most(2 * pause).delay(started);
             if let Ok(Some(totals)) = region.catalog(|catalog| catalog.totals()).await {
                 self.pause = self.pause.max(pass_duration(region, totals.cold_packs));
             }
+        } else if region.is_cold_store_failing()
+            && region.is_member()
+            && (ticket.is_requested
+                || self
+                    .listed_at
+                    .is_none_or(|at| at.elapsed() >= pause.min(interval * COLD_INTERVALS)))
+        {
+            // Listing the directories clears the error that this node has recorded.
+            result = Box::pin(self.compare(directories, SlotSet::default())).await;
+            self.listed_at = result.is_ok().then(Instant::now);
         }
-        if !is_leader {
+        if share.is_empty() {
             for kind in [UnknownKind::ColdObjects, UnknownKind::ForeignObjects] {
                 region.chunks.quarantine.set_amount(kind, Amount::default());
             }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use atoll_core::inject_bug;
 use atoll_core::model::objects::{
-    Chunk, Extent, HeldPack, Pack, PackContents, PackId, PackState, Remainder, Tier, UnknownKind,
+    Chunk, Extent, HeldPack, Pack, PackContents, PackId, PackState, Remainder, SlotSet, Tier, UnknownKind,
 };
 use atoll_core::model::services::ownership::Tenure;
 use atoll_core::model::{RequestError, limits};
@@ -16,6 +16,7 @@ use atoll_runtime::env::{ColdError, ColdTier};
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
+use crate::erasure_coding::custody::cold_share;
 use crate::erasure_coding::orphans::{Held, Need, Orphans};
 use crate::erasure_coding::region::{TIMEOUT, unavailable};
 use crate::erasure_coding::writer::UPLOAD_TIMEOUT;
@@ -50,18 +51,21 @@ pub(crate) struct ColdSweep<'a> {
     directories: Directories,
     /// The IDs of the region's former catalogs.
     former: BTreeSet<PackId>,
+    /// The slots whose quarantined objects this node reports.
+    share: SlotSet,
     held: Held,
     foreign: Held,
-    active: u64,
+    active: Vec<PackId>,
 }
 
 impl<'a> ColdSweep<'a> {
-    /// Scans all objects, and sets `active` to the number of active packs among them if the listing
-    /// is complete. A failure for one object does not end the scan.
+    /// Scans the objects in `slots`, and sets `active` to the sorted IDs of the active packs among
+    /// them if the listing is complete. A failure for one object does not end the scan.
     pub(crate) async fn run(
         orphans: &'a Orphans<'a>,
         directories: Directories,
-        active: &mut Option<u64>,
+        slots: SlotSet,
+        active: &mut Option<Vec<PackId>>,
     ) -> Result<(), RequestError> {
         let Some(cold) = &orphans.reader.cold else {
             return Ok(());
@@ -73,12 +77,10 @@ impl<'a> ColdSweep<'a> {
             former: orphans.quarantine.catalogs().await?,
             held: Held::default(),
             foreign: Held::default(),
-            active: 0,
+            share: cold_share(orphans.region),
+            active: Vec::new(),
         };
-        let mut pages = cold
-            .store
-            .list(&cold.directory)
-            .ready_chunks(limits::CHUNK_PAGE_MAX);
+        let mut pages = cold.list(slots).ready_chunks(limits::CHUNK_PAGE_MAX);
         let mut result = Ok(());
         loop {
             let page = async { pages.next().await.unwrap_or_default().into_iter().collect() };
@@ -88,27 +90,31 @@ impl<'a> ColdSweep<'a> {
             }
             orphans.region.catch_up().await?;
             let objects: Vec<Object> = paths.iter().filter_map(|path| Object::parse(path)).collect();
-            for object in sweep.count_listed(objects).await {
+            for object in sweep.record_listed(objects).await {
                 if let Err(error) = Box::pin(sweep.resolve(object)).await {
-                    sweep.held.add(object.id, 0);
+                    sweep.held.add_within(sweep.share, object.id, 0);
                     result = Err(error);
                 }
             }
         }
-        sweep
-            .held
-            .finish(UnknownKind::ColdObjects, orphans.quarantine)
-            .await?;
-        sweep
-            .foreign
-            .finish(UnknownKind::ForeignObjects, orphans.quarantine)
-            .await?;
+        // A partial scan must not restart the quarantine of the objects that it has omitted.
+        if !slots.is_empty() && sweep.share.slots().all(|slot| slots.contains(slot)) {
+            sweep
+                .held
+                .finish(UnknownKind::ColdObjects, orphans.quarantine)
+                .await?;
+            sweep
+                .foreign
+                .finish(UnknownKind::ForeignObjects, orphans.quarantine)
+                .await?;
+        }
+        sweep.active.sort_unstable();
         *active = Some(sweep.active);
         result
     }
 
-    /// Counts the listed objects with one read of the catalog, and returns the remaining objects.
-    async fn count_listed(&mut self, objects: Vec<Object>) -> Vec<Object> {
+    /// Records the listed objects with one read of the catalog, and returns the remaining objects.
+    async fn record_listed(&mut self, objects: Vec<Object>) -> Vec<Object> {
         let ids: Vec<PackId> = objects.iter().map(|object| object.id).collect();
         let read = self
             .orphans
@@ -121,7 +127,7 @@ impl<'a> ColdSweep<'a> {
         let mut remaining = Vec::new();
         for (object, pack) in objects.into_iter().zip(packs) {
             match pack.filter(|_| object.catalog == totals.id) {
-                Some(pack) => self.active += u64::from(pack.is_active()),
+                Some(pack) => self.active.extend(pack.is_active().then_some(pack.id)),
                 None => remaining.push(object),
             }
         }
@@ -141,7 +147,7 @@ impl<'a> ColdSweep<'a> {
                 .catalog(move |catalog| catalog.pack(object.id))
                 .await?
             {
-                self.active += u64::from(pack.is_active());
+                self.active.extend(pack.is_active().then_some(pack.id));
                 return Ok(());
             }
         } else if !self.former.contains(&object.catalog) {
@@ -178,7 +184,7 @@ impl<'a> ColdSweep<'a> {
             return removed.map_err(unavailable);
         }
         let bytes = contents.last().map_or(0, |(_, extent)| extent.range().end);
-        self.held.add(object.id, bytes.into());
+        self.held.add_within(self.share, object.id, bytes.into());
         Ok(())
     }
 
@@ -203,7 +209,7 @@ impl<'a> ColdSweep<'a> {
     }
 
     async fn resolve_foreign(&mut self, object: Object) -> Result<(), RequestError> {
-        self.foreign.add(object.id, 0);
+        self.foreign.add_within(self.share, object.id, 0);
         *self.orphans.remainder.lock() = Remainder::Foreign(self.cold.catalog_directory(object.catalog));
         if self.directories == Directories::OfRegion {
             return Ok(());

@@ -6,12 +6,16 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use atoll_core::model::cluster::placement::{CopyId, GLOBAL};
-use atoll_core::model::objects::{Chunk, ChunkId, Extent, PackId};
+use atoll_core::model::objects::{Chunk, ChunkId, Extent, PackId, SlotSet};
 use atoll_core::model::services::ownership::Tenure;
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+
+/// Number of consecutive objects in other slots after which a listing skips ahead. Skipping costs a
+/// request, whereas these objects are usually on a page that has already arrived.
+const SKIPPED_MAX: usize = 100;
 
 /// Error from a cold store operation. The text names the object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,6 +77,15 @@ pub trait ColdStore: Send + Sync + 'static {
 
     /// Lists the paths of all objects below a directory, in any order.
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>>;
+
+    /// Lists the paths below a directory that follow the path `after`, in ascending order.
+    fn list_after(&self, directory: &str, after: &str) -> BoxStream<'static, Result<String, ColdError>>;
+
+    /// Returns the names of the subdirectories of a directory.
+    ///
+    /// # Errors
+    /// [`ColdError::Unavailable`].
+    fn subdirectories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>, ColdError>>;
 }
 
 /// Returns the intact chunks of an object. Each record follows its 32-bit big-endian length. `open`
@@ -144,6 +157,33 @@ impl ColdTier {
         }
     }
 
+    /// Lists the paths of the packs in `slots`, in the directories of all catalogs. A pack's name
+    /// starts with its slot, so each slot is one range of names.
+    #[must_use]
+    pub fn list(&self, slots: SlotSet) -> BoxStream<'static, Result<String, ColdError>> {
+        if slots == SlotSet::ALL {
+            return self.store.list(&self.directory);
+        }
+        let tier = self.clone();
+        let listings = async move {
+            let names = tier.store.subdirectories(&tier.directory).await?;
+            let mut listings = Vec::new();
+            for name in names {
+                let mut listing = SlotListing {
+                    store: Arc::clone(&tier.store),
+                    directory: format!("{}/{name}", tier.directory),
+                    slots,
+                    paths: stream::empty().boxed(),
+                    previous: String::new(),
+                };
+                listing.seek(slots.slots().next());
+                listings.push(stream::try_unfold(listing, SlotListing::advance));
+            }
+            Ok::<_, ColdError>(stream::iter(listings).flatten())
+        };
+        stream::once(listings).try_flatten().boxed()
+    }
+
     /// Deletes all packs of the engine.
     ///
     /// # Errors
@@ -169,5 +209,55 @@ impl ColdTier {
     #[must_use]
     pub fn path(&self, catalog: PackId, pack: PackId) -> String {
         format!("{}/{pack}", self.catalog_directory(catalog))
+    }
+}
+
+/// A listing of some slots in the directory of one catalog.
+struct SlotListing {
+    store: Arc<dyn ColdStore>,
+    directory: String,
+    slots: SlotSet,
+    paths: BoxStream<'static, Result<String, ColdError>>,
+    /// The path that the next item of `paths` must follow.
+    previous: String,
+}
+
+impl SlotListing {
+    /// Continues at the start of `slot`, or ends the listing.
+    fn seek(&mut self, slot: Option<u8>) {
+        self.paths = match slot {
+            Some(slot) => {
+                self.previous = format!("{}/{slot:02x}", self.directory);
+                self.store.list_after(&self.directory, &self.previous)
+            }
+            None => stream::empty().boxed(),
+        };
+    }
+
+    async fn advance(mut self) -> Result<Option<(String, Self)>, ColdError> {
+        let mut skipped = 0;
+        while let Some(path) = self.paths.try_next().await? {
+            // Skipping ahead in an unsorted listing would omit objects.
+            if path < self.previous {
+                return Err(ColdError::Unavailable(format!(
+                    "it lists {path} out of order: use a store that sorts listings and supports start-after"
+                )));
+            }
+            self.previous.clone_from(&path);
+            let name = path.strip_prefix(self.directory.as_str());
+            let Some(id) = name.and_then(|name| PackId::parse(name.strip_prefix('/')?)) else {
+                continue;
+            };
+            if self.slots.contains(id.bucket()) {
+                return Ok(Some((path, self)));
+            }
+            skipped += 1;
+            if skipped == SKIPPED_MAX {
+                skipped = 0;
+                let next = self.slots.slots().find(|slot| *slot > id.bucket());
+                self.seek(next);
+            }
+        }
+        Ok(None)
     }
 }

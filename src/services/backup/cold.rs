@@ -160,6 +160,21 @@ impl ColdStore for S3ColdStore {
         })
     }
 
+    fn list_after(&self, directory: &str, after: &str) -> BoxStream<'static, Result<String, ColdError>> {
+        let objects = self
+            .target
+            .store
+            .list_with_offset(Some(&directory.into()), &after.into());
+        objects
+            .map_ok(|object| object.location.to_string())
+            .map_err(unavailable)
+            .boxed()
+    }
+
+    fn subdirectories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>, ColdError>> {
+        Box::pin(async move { Ok(self.target.list(directory).await?) })
+    }
+
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {
         let objects = self.target.store.list(Some(&directory.into()));
         objects

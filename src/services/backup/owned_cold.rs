@@ -103,6 +103,14 @@ impl ColdStore for OwnedColdStore {
         })
     }
 
+    fn list_after(&self, directory: &str, after: &str) -> BoxStream<'static, Result<String, ColdError>> {
+        self.inner.list_after(directory, after)
+    }
+
+    fn subdirectories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>, ColdError>> {
+        self.inner.subdirectories(directory)
+    }
+
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {
         self.inner.list(directory)
     }

@@ -317,12 +317,18 @@ impl ShardStore for MemoryShards {
 pub struct MemoryCold {
     objects: Mutex<BTreeMap<String, Bytes>>,
     is_unreachable: AtomicBool,
+    listed: Arc<AtomicU64>,
 }
 
 impl MemoryCold {
     /// Returns all objects by path, for inspection and fault injection.
     pub fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
         self.objects.lock()
+    }
+
+    /// Returns the number of items that callers have taken from listings.
+    pub fn listed(&self) -> u64 {
+        self.listed.load(Ordering::Relaxed)
     }
 
     pub fn mark_unreachable(&self) {
@@ -398,17 +404,39 @@ impl ColdStore for MemoryCold {
         })
     }
 
+    fn subdirectories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>, ColdError>> {
+        Box::pin(async move {
+            let prefix = format!("{directory}/");
+            let mut names: Vec<String> = self
+                .connect()?
+                .keys()
+                .filter_map(|path| Some(path.strip_prefix(&prefix)?.split_once('/')?.0.to_owned()))
+                .collect();
+            names.dedup();
+            Ok(names)
+        })
+    }
+
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {
+        self.list_after(directory, "")
+    }
+
+    fn list_after(&self, directory: &str, after: &str) -> BoxStream<'static, Result<String, ColdError>> {
         let prefix = format!("{directory}/");
         let paths = match self.connect() {
             Ok(objects) => objects
                 .keys()
-                .filter(|path| path.starts_with(&prefix))
+                .filter(|path| path.starts_with(&prefix) && path.as_str() > after)
                 .cloned()
                 .map(Ok)
                 .collect(),
             Err(error) => vec![Err(error)],
         };
-        stream::iter(paths).boxed()
+        let listed = Arc::clone(&self.listed);
+        let counted = stream::iter(paths).map(move |path| {
+            listed.fetch_add(1, Ordering::Relaxed);
+            path
+        });
+        counted.boxed()
     }
 }

@@ -11,4 +11,5 @@ mod object_transfer;
 pub(crate) mod packs;
 mod restart;
 mod search;
+mod shares;
 mod uploads;

@@ -47,6 +47,8 @@ pub struct Check {
     departing: BTreeSet<NodeId>,
     /// Whether the contents of a target are unknown, so that it may hold any missing copy.
     has_unknown_target: bool,
+    /// Whether another part of the data has too few copies.
+    is_rejected: bool,
     hazards: BTreeMap<(Hazard, Subject), u64>,
 }
 
@@ -60,19 +62,16 @@ impl Check {
             nodes,
             departing: BTreeSet::new(),
             has_unknown_target: false,
+            is_rejected: false,
             hazards: BTreeMap::new(),
         }
-    }
-
-    #[must_use]
-    pub fn intent(&self) -> Intent {
-        self.intent
     }
 
     /// Returns a check of the same operation, for another part of the data.
     #[must_use]
     pub fn without_hazards(&self) -> Self {
         Self {
+            is_rejected: self.has_too_few_copies(),
             hazards: BTreeMap::new(),
             ..self.clone()
         }
@@ -127,21 +126,37 @@ impl Check {
     }
 
     /// Returns the nodes whose copies of some object data must be read before the operation is
-    /// safe. Copies are read only if the operation leaves too few for scrubbing to protect them.
+    /// safe.
     #[must_use]
     pub fn nodes_to_verify(&self, data: &Redundancy) -> BTreeSet<NodeId> {
-        let gone = &self.stores | &self.departing;
-        let is_exposed = match (self.intent, data.tolerance_without(&gone)) {
-            (Intent::Stop, _) | (_, None) => false,
-            (Intent::Destroy, Some(remaining)) => remaining < data.target,
-            (Intent::Retire, Some(remaining)) => remaining == 0 && data.is_degraded(),
-        };
         let is_affected = self.has_unknown_target || data.is_on_any(&self.stores);
-        if !is_exposed || !is_affected || self.hazard(data).is_some() {
+        if !is_affected
+            || data
+                .tolerance_without(&(&self.stores | &self.departing))
+                .is_none()
+            || self.hazard(data).is_some()
+        {
             return BTreeSet::new();
         }
         let holders = data.forms.iter().flat_map(|form| &form.nodes);
-        holders.filter(|node| !gone.contains(node)).copied().collect()
+        holders
+            .copied()
+            .filter(|node| self.must_read(data, *node))
+            .collect()
+    }
+
+    /// Returns whether the copy on `holder` remains, among too few copies for scrubbing to protect
+    /// them. If that holds for a chunk with a stripe and replicas, it also holds for the stripe alone.
+    #[must_use]
+    pub fn must_read(&self, data: &Redundancy, holder: NodeId) -> bool {
+        let gone = &self.stores | &self.departing;
+        let remaining = data.tolerance_without(&gone);
+        let is_exposed = match self.intent {
+            Intent::Stop => false,
+            Intent::Destroy => remaining < Some(data.target),
+            Intent::Retire => remaining <= Some(0) && data.is_degraded(),
+        };
+        is_exposed && !gone.contains(&holder)
     }
 
     /// Records a remaining copy that has failed its verification.
@@ -149,10 +164,15 @@ impl Check {
         *self.hazards.entry((Hazard::Corrupt, subject)).or_default() += 1;
     }
 
-    /// Returns whether the operation is unsafe even if all copies are intact.
+    /// Returns whether the verdict can still depend on the integrity of the remaining copies.
     #[must_use]
-    pub fn has_too_few_copies(&self) -> bool {
-        self.hazards.keys().any(|(hazard, _)| *hazard != Hazard::Corrupt)
+    pub fn reads_copies(&self) -> bool {
+        self.intent != Intent::Stop && !self.has_too_few_copies()
+    }
+
+    /// Returns whether the operation is unsafe even if all copies are intact.
+    fn has_too_few_copies(&self) -> bool {
+        self.is_rejected || self.hazards.keys().any(|(hazard, _)| *hazard != Hazard::Corrupt)
     }
 
     fn hazard(&self, data: &Redundancy) -> Option<Hazard> {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::calls::{self, ChunkIdPage};
 use atoll_cluster::rpc::{Rpc, RpcResult, broadcast};
-use atoll_core::format::{SurveyCounts, SurveyResult, SurveyRoster, SurveyScope};
+use atoll_core::format::{StripeStep, SurveyCounts, SurveyResult, SurveyRoster, SurveyScope};
 use atoll_core::inject_bug;
-use atoll_core::model::durability::{Check, Elsewhere, Holders, Intent, Redundancy};
+use atoll_core::model::durability::{Check, Elsewhere, Holders, Redundancy};
 use atoll_core::model::health::Subject;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::objects::{ChunkId, Coding};
+use atoll_core::model::objects::{ChunkId, Coding, SlotSet};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::records::RowId;
 use atoll_core::model::{RequestError, limits};
@@ -22,8 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin::durability::baseline::{Layout, SurveyHistory};
 use crate::admin::durability::inventory::{Inventory, NAMES_MAX};
-use crate::admin::durability::verifier::DurabilityVerifier;
-use crate::admin::durability::{roster, shares};
+use crate::admin::durability::{roster, shares, verifier};
 
 /// Time that the nodes get to queue incomplete chunks. A failure makes the next survey full.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -150,12 +149,9 @@ impl<'a> Census<'a> {
         if let Some(counts) = changes {
             census.counts.merge(counts);
         } else {
-            if let Some(shares) = shares.filter(|_| census.benefits_from_shares()) {
-                let counts = Box::pin(shares::collect(&census, shares, SurveyScope::All)).await?;
-                census.counts.merge(counts);
-            } else {
-                Box::pin(census.count_chunks()).await?;
-            }
+            // Each node of a smaller region has all chunks.
+            let shares = shares.filter(|_| census.roster.members.len() > census.factor);
+            Box::pin(census.count_all(shares)).await?;
             history.on_full_survey(started_at, layout, &census.counts);
         }
         census.limit_to_scheme();
@@ -174,16 +170,37 @@ impl<'a> Census<'a> {
         ))
     }
 
-    /// Returns whether the region has more chunks than one node, and the survey reads few copies.
-    /// The chunks of a pack belong to many shares, each of which would read the pack again.
-    fn benefits_from_shares(&self) -> bool {
-        let members = self.roster.members.len();
-        let reads_copies = match self.counts.check.as_ref().map(Check::intent) {
-            Some(Intent::Destroy) => true,
-            Some(Intent::Retire) => members < self.roster.reports.len(),
-            Some(Intent::Stop) | None => false,
+    /// Examines all chunks, and reads the copies on which a check relies.
+    async fn count_all(&mut self, shares: Option<shares::Shares>) -> Result<(), CensusError> {
+        let last_reset = verifier::last_reset(self.inventory);
+        let is_divided = shares.is_some();
+        if let Some(shares) = shares {
+            let counts = Box::pin(shares::collect(self, shares, SurveyScope::All)).await?;
+            self.counts.merge(counts);
+        } else {
+            Box::pin(self.count_chunks()).await?;
+        }
+        let has_stripes = self.counts.findings.tallies.contains_key(&Subject::Shards);
+        let check = self.counts.check.as_ref();
+        let Some(check) = check.filter(|check| has_stripes && check.reads_copies()) else {
+            return Ok(());
         };
-        members > self.factor && !reads_copies
+        let step = StripeStep {
+            roster: self.roster.clone(),
+            slots: SlotSet::ALL,
+            check: check.without_hazards(),
+            last_reset: last_reset?,
+            after: None,
+        };
+        let counts = if is_divided {
+            Box::pin(verifier::verify_stripes_in_shares(self.inventory, step)).await?
+        } else {
+            Box::pin(verifier::verify_stripes(self.inventory, step, None))
+                .await?
+                .0
+        };
+        self.counts.merge(counts);
+        Ok(())
     }
 
     /// Limits the tolerance of object data to the parity of an explicit scheme. The region can
@@ -277,13 +294,13 @@ impl<'a> Census<'a> {
     /// Examines all chunks of the region from this node.
     async fn count_chunks(&mut self) -> Result<(), CensusError> {
         let mut packs = self.pack_inspector();
-        let mut verifier = DurabilityVerifier::default();
         let mut after = None;
         loop {
             let (ids, next) = self.next_page(after).await?;
             for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
                 let examined = self.examine(page.to_vec(), None, &mut packs).await?;
-                self.count_page(examined, &mut verifier).await?;
+                verifier::verify_replicas(self, &examined, None).await?;
+                self.count_page(examined).await?;
             }
             after = next;
             if after.is_none() {
@@ -296,11 +313,7 @@ impl<'a> Census<'a> {
     pub(super) async fn count_page(
         &mut self,
         examined: Vec<(ChunkId, Redundancy)>,
-        verifier: &mut DurabilityVerifier,
     ) -> Result<(), CensusError> {
-        if let Some(check) = &mut self.counts.check {
-            verifier.verify(self.inventory, check, &examined).await?;
-        }
         let incomplete = self.count_complete(examined);
         if self.deferred.len() < DEFERRED_MAX {
             self.deferred.extend(incomplete);

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use crate::admin::durability::shares;
+use crate::admin::durability::{shares, verifier};
 use crate::admin::encryption::{EncryptionAdmin, RewrapMode};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
@@ -75,6 +75,9 @@ impl Inventory {
                 calls::FindReferrers::respond(&rows)
             }
             DurabilityRequest::Step(step) => calls::RunSurveyStep::respond(&shares::serve(self, *step).await),
+            DurabilityRequest::VerifyStripes(step) => {
+                calls::VerifyStripes::respond(&verifier::serve(self, *step).await)
+            }
             DurabilityRequest::QueueIncomplete(ids) => {
                 let queued = self.queue_incomplete(ids).await;
                 calls::QueueIncomplete::respond(

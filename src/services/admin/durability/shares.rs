@@ -12,6 +12,7 @@ use atoll_core::model::durability::{Check, Redundancy};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::ChunkId;
 use atoll_core::model::partitions::PartitionSet;
+use atoll_objects::erasure_coding::PackInspector;
 use atoll_runtime::env::store::Store;
 use atoll_storage::{QueuePage, needed_after, partitions_needing};
 use futures_util::future::BoxFuture;
@@ -19,12 +20,12 @@ use tokio::time::Instant;
 
 use crate::admin::durability::census::{Census, CensusError, ExpectedHolders};
 use crate::admin::durability::inventory::Inventory;
-use crate::admin::durability::verifier::DurabilityVerifier;
+use crate::admin::durability::verifier::verify_replicas;
 
 /// Time after which a step starts no further page.
-const STEP_TIME: Duration = Duration::from_secs(5);
+pub(super) const STEP_TIME: Duration = Duration::from_secs(5);
 /// Timeout of a step. Includes the rechecks of incomplete chunks, and queries to other regions.
-const STEP_TIMEOUT: Duration = Duration::from_secs(45);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The partitions whose chunks each member counts.
 pub(super) type Shares = BTreeMap<NodeId, PartitionSet>;
@@ -91,6 +92,9 @@ async fn run_share(inventory: &Inventory, node: NodeId, mut step: SurveyStep) ->
         let request = calls::RunSurveyStep(Box::new(step.clone()));
         let (counts, next) = inventory.call_within(node, request, STEP_TIMEOUT).await?;
         total.merge(counts);
+        if let Some(check) = &total.check {
+            step.check = Some(check.without_hazards());
+        }
         step.after = next;
         if next.is_none() {
             return Some(total);
@@ -130,7 +134,6 @@ async fn run_step(
     let started_at = Instant::now();
     let mut census = Census::new(inventory, step.roster.clone(), step.check.clone());
     let mut packs = census.pack_inspector();
-    let mut verifier = DurabilityVerifier::default();
     let mut after = step.after;
     loop {
         let page = SharePage::read(inventory, &step, after).await?;
@@ -145,19 +148,47 @@ async fn run_step(
                 census.counts.record_tolerance(&data);
             }
         }
-        Box::pin(census.count_page(counted, &mut verifier)).await?;
+        after = page.next;
+        if census.counts.check.as_ref().is_some_and(Check::reads_copies) {
+            Box::pin(find_other_copies(&census, &mut counted, &mut packs)).await?;
+            let deadline = Some(Instant::now() + STEP_TIME);
+            let done = verify_replicas(&mut census, &counted, deadline).await?;
+            if done < counted.len() {
+                counted.truncate(done);
+                after = Some(counted[done - 1].0);
+            }
+        }
+        Box::pin(census.count_page(counted)).await?;
         if let Some(queued) = page.queued {
             let mut done = queued.ids.clone();
             done.retain(|id| !incomplete.contains(id));
             census.counts.dequeued += done.len() as u64;
             inventory.chunks.queues.complete(queued, done).await?;
         }
-        after = page.next;
         if after.is_none() || started_at.elapsed() >= STEP_TIME {
             Box::pin(census.count_deferred()).await?;
             return Ok((census.counts, after));
         }
     }
+}
+
+/// Searches all nodes for the chunks that are incomplete or on a departing node. A check can depend on
+/// copies of such chunks that are not on the expected nodes. Leaves `chunks` sorted.
+async fn find_other_copies(
+    census: &Census<'_>,
+    chunks: &mut Vec<(ChunkId, Redundancy)>,
+    packs: &mut PackInspector<'_>,
+) -> Result<(), CensusError> {
+    let mut ids = Vec::new();
+    chunks.retain(|(id, data)| {
+        let mut holders = data.forms.iter().flat_map(|form| &form.nodes);
+        let is_settled = data.is_complete() && holders.all(|node| census.roster.staying.contains(node));
+        ids.extend((!is_settled).then_some(*id));
+        is_settled
+    });
+    chunks.extend(census.examine(ids, None, packs).await?);
+    chunks.sort_unstable_by_key(|(id, _)| *id);
+    Ok(())
 }
 
 /// The chunks that a step examines together.

@@ -189,7 +189,11 @@ impl DurabilitySurveyor {
         // A leaving node also waits for the packs that have been replaced to be retired.
         let is_node_leaving = !survey.result.nodes.is_subset(&self.inventory.staying());
         let needs_repair = shards.is_some_and(|tally| tally.rebuilding > 0 || is_node_leaving);
+        let chunk_state = survey.result.findings.chunk_state();
         let is_published = self.inventory.cache().publish(survey);
+        if is_published {
+            self.pack_region.stats.sweeps.on_survey(chunk_state);
+        }
         if is_published && needs_repair {
             self.pack_region.request_repair();
         }

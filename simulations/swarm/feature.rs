@@ -46,6 +46,7 @@ features! {
     ExplicitScheme => workloads::packing::EXPLICIT_SCHEME,
     ChangeCoding => super::operator::coding::CHANGE_CODING,
     ColdTier => workloads::packing::COLD_TIER,
+    ShardedCatalog => workloads::packing::SHARDED_CATALOG,
     MassDeletes => workloads::packing::MASS_DELETES,
     BitRot => faults::bit_rot::BIT_ROT,
     LostStripe => super::drills::lost_data::LOST_STRIPE,

@@ -40,8 +40,8 @@ use atoll_storage::partition::{
     LoadError, PurgeEntries, ReadError, SearchIndex, SnapshotError, StoredRows, finish_drops, load,
 };
 use atoll_storage::{
-    DiskError, Disks, FileShards, Identity, IdentityError, PLACEMENTS_DIRECTORY, RocksConfig, RocksStore,
-    VerifiedChunks, check_format, read, verify_chunks,
+    CatalogSlots, DiskError, Disks, FileShards, Identity, IdentityError, PLACEMENTS_DIRECTORY, RocksConfig,
+    RocksStore, VerifiedChunks, check_format, read, verify_chunks,
 };
 
 /// Maximum number of findings to report.
@@ -63,6 +63,8 @@ pub struct VerifyReport {
     pub log_entries: u64,
     /// Results of verifying the object chunks.
     pub chunks: VerifiedChunks,
+    /// Whether other nodes store parts of the pack catalog, so that a missing shard can go unnoticed.
+    pub is_catalog_sharded: bool,
     /// Inconsistencies other than those in `chunks`.
     pub findings: Vec<String>,
 }
@@ -119,6 +121,7 @@ pub fn verify(
         references: 0,
         log_entries: 0,
         chunks: VerifiedChunks::default(),
+        is_catalog_sharded: CatalogSlots(store.as_ref()).is_sharded()?,
         findings: Vec::new(),
     };
     if let Some(tail) = opened.truncated_tail {
@@ -180,6 +183,12 @@ pub fn placement_copies(dir: &Path) -> Result<BTreeMap<CopyId, PathBuf>, VerifyE
 }
 
 impl VerifyReport {
+    /// Returns whether the node has all catalog rows that the checks for missing data need.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        !self.is_catalog_sharded && self.chunks.unverified == 0
+    }
+
     /// Returns whether verification passed. With `is_strict`, missing and unreferenced chunks also
     /// count as failures.
     #[must_use]

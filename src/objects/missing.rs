@@ -243,7 +243,7 @@ impl MissingObjects {
     }
 
     /// Returns `None` if each chunk is on some node or in a readable pack, and otherwise the nodes
-    /// that did not respond. Fails if the result depends on an unavailable cold store.
+    /// that did not respond. Fails if the result depends on an unavailable cold store or catalog.
     async fn find_missing(&self, chunks: &[ChunkId]) -> Result<Option<BTreeSet<NodeId>>, RequestError> {
         let local = self.objects.identity.node;
         for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
@@ -257,7 +257,7 @@ impl MissingObjects {
                 continue;
             }
             let ids: Vec<ChunkId> = missing.iter().copied().collect();
-            let packed = self.replicator.probe_chunks(&ChunkSource::Packs, &ids).await;
+            let packed = self.objects.local_chunks.packs.confirm_available(&ids).await;
             let mut is_packed = packed.iter().flatten();
             missing.retain(|_| is_packed.next() != Some(&true));
             for region in self.replicator.all_sources() {

@@ -16,7 +16,7 @@ use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
 
 use crate::chunk_references::{all_needed_by, reference_key};
 use crate::database::continue_if;
-use crate::pack_catalog::PackCatalog;
+use crate::pack_catalog::{PackCatalog, PackLookup};
 use crate::partition::{ObjectRowReader, ReadError, StoredRows, read_value, scan};
 
 /// Maximum number of rows that are read for one chunk. A chunk with more references stays hot.
@@ -77,10 +77,11 @@ impl DemandReader<'_> {
         Ok(read_value(self.store, Family::Chunks, &keys::access(chunk), decode)?.unwrap_or_default())
     }
 
-    /// Returns whether an active pack makes this node's replica of a chunk unnecessary.
+    /// Returns whether an active pack makes this node's replica of a chunk unnecessary. A pack
+    /// does not count while its catalog rows are unreachable.
     pub(crate) fn is_covered(self, catalog: PackCatalog<'_>, chunk: &ChunkId) -> Result<bool, ReadError> {
-        match catalog.locate(chunk)? {
-            Some((pack, _)) if pack.is_active() => {
+        match catalog.find(chunk)? {
+            PackLookup::Packed(pack) if pack.is_active() => {
                 Ok(self.demand(chunk, &PartitionSet::default())?.is_met_by(pack.tier))
             }
             _ => Ok(false),
@@ -88,11 +89,11 @@ impl DemandReader<'_> {
     }
 }
 
-/// Returns `false` only if this node's part of the catalog shows that no pack has a chunk.
-pub(super) fn may_be_packed(store: &dyn Store, chunk: &ChunkId) -> Result<bool, StoreError> {
-    match PackCatalog::local(store).locate(chunk) {
-        Ok(location) => Ok(location.is_some()),
-        Err(ReadError::Store(StoreError::Remote(_)) | ReadError::Decode(_)) => Ok(true),
+/// Looks up a chunk in this node's part of the catalog.
+pub(super) fn find_locally(store: &dyn Store, chunk: &ChunkId) -> Result<PackLookup, StoreError> {
+    match PackCatalog::local(store).find(chunk) {
+        Ok(lookup) => Ok(lookup),
+        Err(ReadError::Store(StoreError::Remote(_)) | ReadError::Decode(_)) => Ok(PackLookup::Unknown),
         Err(ReadError::Store(error)) => Err(error),
     }
 }
@@ -106,7 +107,7 @@ pub(super) fn partitions_that_had(
 ) -> Result<BTreeSet<PartitionId>, ReadError> {
     let store = catalog.store;
     let mut had_arrived = is_indexed;
-    if let Some((pack, _)) = catalog.locate(chunk)? {
+    if let PackLookup::Packed(pack) = catalog.find(chunk)? {
         if pack.is_active() {
             return Ok(BTreeSet::new());
         }

@@ -130,7 +130,7 @@ pub use identity::{
 pub use memory::{FailedWrite, MemoryStore};
 pub use new_references::NewReferences;
 pub use node_chunks::NodeChunks;
-pub use pack_catalog::{CatalogReader, CatalogSlots, PackCatalog, SlotOwners};
+pub use pack_catalog::{CatalogReader, CatalogSlots, PackCatalog, PackLookup, SlotOwners};
 pub use quarantine::QuarantineStore;
 #[cfg(any(test, feature = "rocksdb"))]
 pub use rocks::encryption::is_encrypted;

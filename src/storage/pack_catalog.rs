@@ -13,7 +13,7 @@ use atoll_core::model::objects::{
     CatalogTotals, ChunkId, Extent, Pack, PackChange, PackContents, PackId, PackState, SlotPage, SlotQuery,
     SlotSet,
 };
-use atoll_runtime::env::store::{Family, Store, WriteSet};
+use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
 use serde::de::DeserializeOwned;
 
 pub use self::lookup::{CatalogReader, SlotOwners};
@@ -28,6 +28,15 @@ const DELETIONS_PER_KEY: usize = 16;
 
 /// The stored location of a packed chunk.
 pub type IndexEntry = (PackId, Extent);
+
+/// The result of [`PackCatalog::find`].
+#[derive(Clone)]
+pub enum PackLookup {
+    Packed(Pack),
+    Unlisted,
+    /// A required slot cannot be read.
+    Unknown,
+}
 
 /// The pack catalog in a store.
 #[derive(Clone, Copy)]
@@ -153,6 +162,20 @@ impl<'a> PackCatalog<'a> {
             .pack(id)?
             .filter(|pack| !matches!(pack.state, PackState::Writing(_)));
         Ok(pack.map(|pack| (pack, extent)))
+    }
+
+    /// Like [`Self::locate`], for callers that continue with other chunks if a slot is unreadable.
+    pub fn find(self, chunk: &ChunkId) -> Result<PackLookup, ReadError> {
+        match self.locate(chunk) {
+            Ok(Some((pack, _))) => Ok(PackLookup::Packed(pack)),
+            Ok(None) => Ok(PackLookup::Unlisted),
+            Err(ReadError::Store(StoreError::Remote(_))) => {
+                // Fails during a snapshot installation, which affects all slots.
+                self.slots().state()?;
+                Ok(PackLookup::Unknown)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the chunks in `contents` that the index assigns to no listed pack.

@@ -13,10 +13,11 @@ use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{Family, Store, StoreError};
 use serde::Serialize;
 
-use crate::chunk_demand::may_be_packed;
+use crate::chunk_demand::find_locally;
 use crate::chunk_references::{ReferenceStatus, all_needed_by, needed_by, reference_key, referenced_after};
 use crate::chunks::check_chunks;
 use crate::disks::Disks;
+use crate::pack_catalog::PackLookup;
 
 /// Maximum number of example chunks reported for each kind of problem. Further occurrences usually
 /// have the same cause.
@@ -52,6 +53,8 @@ pub struct VerifiedChunks {
     /// or may not have arrived yet, because rows replicate ahead of their chunks. Chunk arrivals
     /// are not recorded, so the two cases cannot be distinguished.
     pub missing: ChunkExamples,
+    /// Number of referenced chunks of which this node has neither a replica nor the catalog rows.
+    pub unverified: u64,
     /// Number of stored chunks that no row needs, including recently unreferenced chunks.
     pub without_owner: u64,
     /// Unreferenced chunks that are overdue for garbage collection.
@@ -139,11 +142,19 @@ fn find_missing(store: &dyn Store, chunks: &mut VerifiedChunks) -> Result<(), St
     loop {
         let (referenced, has_more) = referenced_after(store, after)?;
         for chunk in referenced.keys() {
-            let is_stored =
-                store.get(Family::Chunks, &keys::chunk(chunk))?.is_some() || may_be_packed(store, chunk)?;
-            if !is_stored && let Some(key) = needed_by(store, chunk)? {
-                chunks.missing.add(format!("{} needs {chunk}", key.row.record));
-                chunks.add_incomplete(store, chunk)?;
+            if store.get(Family::Chunks, &keys::chunk(chunk))?.is_some() {
+                continue;
+            }
+            let Some(key) = needed_by(store, chunk)? else {
+                continue;
+            };
+            match find_locally(store, chunk)? {
+                PackLookup::Packed(_) => {}
+                PackLookup::Unknown => chunks.unverified += 1,
+                PackLookup::Unlisted => {
+                    chunks.missing.add(format!("{} needs {chunk}", key.row.record));
+                    chunks.add_incomplete(store, chunk)?;
+                }
             }
         }
         if !has_more {

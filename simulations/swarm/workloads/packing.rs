@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
+use atoll_storage::CatalogSlots;
 use axum::http::Method;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -13,6 +14,7 @@ use futures_util::future::join_all;
 use crate::rng::Rng;
 use crate::swarm::properties::oracle::COLD_BUCKET;
 use crate::swarm::{Activity, Call, Container, Context, Definition, Feature, Key, Level, Reply, Shape};
+use crate::world::World;
 
 pub const ERASURE_CODING: Definition = Definition {
     params: |_, params| params.scrub_interval = Duration::from_secs(4),
@@ -52,6 +54,15 @@ pub const COLD_TIER: Definition = Definition {
             settings.set_in_region(&region, "cold", table);
         }
     },
+    ..Definition::DEFAULT
+};
+
+pub const SHARDED_CATALOG: Definition = Definition {
+    percent: 60,
+    fits: |shape| shape.nodes >= 5,
+    requires: &[Feature::ErasureCoding],
+    settings: |_, settings| settings.set("storage", "unsharded_catalog_rows", 0),
+    activity: Some(|_| Arc::new(ShardedCatalog)),
     ..Definition::DEFAULT
 };
 
@@ -157,6 +168,42 @@ impl Activity for EarlySurvey {
             .send(context.random_region(), &Call::get("/v1/cluster/durability"))
             .await;
         Ok(())
+    }
+}
+
+/// Ensures that the other activities run against rows in slots.
+struct ShardedCatalog;
+
+/// Fails unless each region that is large enough has rows in slots, and no unfinished rebuild.
+fn check_slots(world: &World) -> Result<(), String> {
+    for region in world.regions() {
+        let members = world.members_of(region);
+        for site in members.iter().filter(|_| members.len() >= 5) {
+            match CatalogSlots(world.machine(*site).disk.contents()).state() {
+                Ok(Some(state)) if state.version.number > 0 && !state.is_rebuilding => {
+                    world.recorder().reached("catalog rows moved to slots");
+                }
+                state => return Err(format!("the sharding state of {site} is {state:?}")),
+            }
+        }
+    }
+    Ok(())
+}
+
+#[async_trait]
+impl Activity for ShardedCatalog {
+    async fn prepare(&self, context: &Context) -> Result<(), String> {
+        // Sharding starts only after the upgrade has been finalized.
+        if context.plan().has(Feature::Upgrade) {
+            return Ok(());
+        }
+        self.check(context).await
+    }
+
+    async fn check(&self, context: &Context) -> Result<(), String> {
+        context
+            .eventually(|| context.world(|world| check_slots(world)))
+            .await
     }
 }
 

@@ -142,12 +142,21 @@ fn to_json(report: &VerifyReport, passed: bool) -> serde_json::Value {
         "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
         "corrupt_chunks": chunks.corrupt, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
         "chunks_without_owner": chunks.without_owner,
+        "unverified_chunks": chunks.unverified, "complete": report.is_complete(),
         "incomplete_objects": incomplete_objects(report).map(|(bucket, key, version)| {
             serde_json::json!({"bucket": bucket, "key": key, "version": version})
         }).collect::<Vec<_>>(),
         "incomplete_objects_truncated": chunks.has_more_incomplete,
         "ok": passed, "findings": report.findings,
     })
+}
+
+fn verdict(passed: bool, is_complete: bool) -> &'static str {
+    match (passed, is_complete) {
+        (true, true) => "passed",
+        (true, false) => "incomplete, no errors found",
+        (false, _) => "FAILED",
+    }
 }
 
 fn show(
@@ -157,14 +166,16 @@ fn show(
     as_json: bool,
 ) -> ExitCode {
     let passed = report.passed(is_strict) && copies.iter().all(|(_, report)| report.passed(is_strict));
+    let is_complete = report.is_complete() && copies.iter().all(|(_, report)| report.is_complete());
     let mut json = to_json(report, passed);
+    json["complete"] = is_complete.into();
     let mut sections = vec![describe(report, is_strict)];
     for (copy, report) in copies {
         json["placements"][copy.to_string()] = to_json(report, report.passed(is_strict));
         sections.push(format!("placements/{copy}\n{}", describe(report, is_strict)));
     }
     if !copies.is_empty() {
-        sections.push(format!("overall: {}", if passed { "passed" } else { "FAILED" }));
+        sections.push(format!("overall: {}", verdict(passed, is_complete)));
     }
     let text = if as_json {
         json.to_string()
@@ -231,11 +242,16 @@ fn describe(report: &VerifyReport, is_strict: bool) -> String {
     if chunks.has_more_incomplete {
         text.push_str("  further objects omitted\n");
     }
-    text.push_str(if report.passed(is_strict) {
-        "verification passed"
-    } else {
-        "verification FAILED"
-    });
+    if !report.is_complete() {
+        text.push_str(&format!(
+            "NOT VERIFIED: whether {} referenced chunks exist in packs, and whether shards are missing \
+             from this node, because it has only a part of the pack catalog. Start the node, and run \
+             `atoll verify` without --data for the chunks and `atoll status` for the shards\n",
+            chunks.unverified
+        ));
+    }
+    text.push_str("verification ");
+    text.push_str(verdict(report.passed(is_strict), report.is_complete()));
     text
 }
 
@@ -267,6 +283,7 @@ mod tests {
             references: 0,
             log_entries: 0,
             chunks: VerifiedChunks::default(),
+            is_catalog_sharded: false,
             findings: Vec::new(),
         };
         assert!(report.passed(true));
@@ -285,6 +302,8 @@ mod tests {
         report.chunks.unused = some("c");
         assert!(report.passed(false) && !report.passed(true));
         report.chunks.unused = ChunkExamples::default();
+        report.is_catalog_sharded = true;
+        assert!(describe(&report, true).ends_with("verification incomplete, no errors found"));
         report.chunks.corrupt = some("chunk d is corrupt");
         assert!(!report.passed(false));
     }

@@ -92,7 +92,7 @@ define_rpcs! {
         PackRequest::SurveyReleases { chunks, is_linearizable };
     ReadSlots(version: u64, queries: Vec<SlotQuery>) -> RpcResult<Vec<Option<SlotPage>>> =
         PackRequest::ReadSlots(version, queries);
-    SyncSlots(revision: u64) -> RpcResult<SlotSet> = PackRequest::SyncSlots(revision);
+    SyncSlots(revision: u64) -> RpcResult<(SlotSet, bool)> = PackRequest::SyncSlots(revision);
     SendPackHints(hints: PackHints) -> RpcResult<()> = PackRequest::Hint(hints);
     GetStorageReport -> RpcResult<StorageReport> = PackRequest::Report;
     GetReclaimable -> RpcResult<Reclaimable> = PackRequest::Reclaimable;

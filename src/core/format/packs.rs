@@ -80,7 +80,7 @@ pub enum PackRequest {
     /// the first queries, and has `None` for a slot of which the node has no such copy.
     ReadSlots(u64, Vec<SlotQuery>),
     /// Stores the sealed batch of the catalog, and returns the node's slots that are up to date at
-    /// this revision of the sharding state.
+    /// this revision of the sharding state, and whether the node is still rebuilding lost slots.
     SyncSlots(u64),
     /// Schedules the inspection of packs.
     Hint(PackHints),

@@ -106,9 +106,16 @@ impl LocalChunks {
     async fn has_in_region(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
         let mut found = self.has_chunks(ids).await?;
         if found.contains(&false) {
-            let packed = self.packs.available(ids).await?;
+            let absent: Vec<ChunkId> = ids
+                .iter()
+                .zip(&found)
+                .filter(|(_, found)| !**found)
+                .map(|(id, _)| *id)
+                .collect();
+            let packed = self.packs.confirm_available(&absent).await?;
             found
                 .iter_mut()
+                .filter(|found| !**found)
                 .zip(packed)
                 .for_each(|(found, is_packed)| *found |= is_packed);
         }

@@ -33,9 +33,18 @@ pub(crate) async fn run(orphans: &Orphans<'_>) -> Result<(), RequestError> {
             discard(orphans, Vec::new()).await?;
         }
         for pack in &packs {
-            match Box::pin(check_pack(orphans, pack)).await {
+            let mut checked = Box::pin(check_pack(orphans, pack)).await;
+            if matches!(checked, Ok(Entries::Reindexed)) {
+                // Another change of the record may have preceded the repair.
+                checked = Box::pin(check_pack(orphans, pack)).await;
+            }
+            match checked {
                 Ok(Entries::Unusable) => unusable.push(keys::pack(pack.id)),
-                Ok(_) => {}
+                Ok(Entries::Intact) => {}
+                Ok(Entries::Reindexed) => {
+                    let reason = format!("pack {} changed while it was indexed: try again", pack.id);
+                    result = Err(RequestError::unavailable(reason));
+                }
                 Err(error) => result = Err(error),
             }
         }
@@ -63,9 +72,9 @@ pub(crate) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Ent
         Ok((catalog.unlocated(&contents)?, contents, catalog.pack(id)?))
     });
     let (unlocated, contents, current) = read.await?;
-    if current.is_none() || matches!(pack.state, PackState::Writing(_)) {
+    let Some(pack) = current.filter(|_| !matches!(pack.state, PackState::Writing(_))) else {
         return Ok(Entries::Intact);
-    }
+    };
     if contents.is_empty() {
         return Ok(Entries::Unusable);
     }

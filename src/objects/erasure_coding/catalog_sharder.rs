@@ -104,7 +104,28 @@ impl Plan {
         plan
     }
 
-    fn condition(&self) -> Option<Condition> {
+    /// Keeps the owners of the slots that cannot be copied. A new owner would fail to list its packs,
+    /// and stop repairing the packs of its other slots.
+    fn keep_unreachable(&mut self, used: SlotSet, actual: &[Vec<NodeId>], reachable: &[NodeId]) {
+        for (slot, owners) in (0..=u8::MAX).zip(actual) {
+            let has_source = owners.iter().any(|node| reachable.contains(node));
+            if used.contains(slot) && !has_source && !self.lost.contains(slot) {
+                self.changed.remove(&slot);
+            }
+        }
+    }
+
+    fn condition(&self, state: &ShardingState) -> Option<Condition> {
+        if state.is_rebuilding {
+            return Some(Condition {
+                subject: Subject::Shards,
+                severity: Severity::Warning,
+                summary: "lost slots of the pack catalog are being rebuilt".to_owned(),
+                remedy:
+                    "Keep all nodes running. If this persists, `atoll storage rebuild` reports the cause."
+                        .to_owned(),
+            });
+        }
         (self.degraded > 0).then(|| Condition {
             subject: Subject::Shards,
             severity: Severity::Warning,
@@ -205,15 +226,18 @@ impl Sharder {
         self.commit(0, ShardingStep::Assign { owners, lost }).await
     }
 
-    /// Makes all nodes store the sealed batch, and records the nodes that fail to respond.
-    async fn confirm(&mut self, revision: u64) -> Confirmations {
+    /// Makes all nodes store the sealed batch, and records the nodes that fail to respond. Also
+    /// returns whether all reachable nodes have finished rebuilding lost slots.
+    async fn confirm(&mut self, revision: u64) -> (Confirmations, bool) {
         let region = &*self.region;
         let requests = broadcast(region.reachable(), |node| {
             region.call(node, calls::SyncSlots(revision))
         });
         let mut nodes = Confirmations::new();
+        let mut is_rebuilt = true;
         for (node, response) in requests.all().await {
-            nodes.insert(node, response.ok());
+            is_rebuilt &= matches!(response, Ok((_, false)));
+            nodes.insert(node, response.ok().map(|(slots, _)| slots));
         }
         for member in region.raft.iter().flat_map(|raft| raft.router.region_nodes()) {
             nodes.entry(member).or_default();
@@ -222,7 +246,7 @@ impl Sharder {
         for (node, _) in nodes.iter().filter(|(_, slots)| slots.is_none()) {
             self.outages.entry(*node).or_insert_with(Instant::now);
         }
-        nodes
+        (nodes, is_rebuilt)
     }
 
     /// Returns whether nothing has changed since a recent run that found no work.
@@ -233,7 +257,7 @@ impl Sharder {
                 && *reachable == region.reachable()
         });
         let buffered = region.catalog(|catalog| catalog.slots().buffered_rows(1)).await?;
-        Ok(is_recent && buffered == 0 && !state.needs_recount)
+        Ok(is_recent && buffered == 0 && !state.needs_recount && !state.is_rebuilding)
     }
 
     async fn advance(&mut self, state: &ShardingState) -> Result<Next, RequestError> {
@@ -248,10 +272,11 @@ impl Sharder {
             return Ok(Next::Scheduled);
         }
         self.idle = None;
-        let nodes = self.confirm(revision).await;
+        let (nodes, is_rebuilt) = self.confirm(revision).await;
         self.update_intended(state.parity)?;
-        let plan = Plan::new(state.used, &actual, &self.intended, &nodes);
-        self.region.conditions.set(CONDITION, plan.condition());
+        let mut plan = Plan::new(state.used, &actual, &self.intended, &nodes);
+        plan.keep_unreachable(state.used, &actual, &self.region.reachable());
+        self.region.conditions.set(CONDITION, plan.condition(state));
         if !plan.lost.is_empty() {
             let slots = plan.lost.slots().count();
             tracing::error!(
@@ -270,6 +295,9 @@ impl Sharder {
             self.region.quarantine(QuarantineAction::Scan).await;
             self.recount(revision).await?;
             return Ok(Next::Scheduled);
+        }
+        if state.is_rebuilding && is_rebuilt {
+            return self.commit(revision, ShardingStep::FinishRebuild).await;
         }
         if plan.is_waiting {
             return Ok(Next::After(
@@ -368,6 +396,18 @@ mod tests {
             assert_eq!(plan.changed.contains_key(&0), is_dropped, "{nodes:?}");
             assert_eq!(plan.lost.contains(0), is_lost, "{nodes:?}");
             assert_eq!(plan.is_waiting, of_new != with_copy, "{nodes:?}");
+        }
+    }
+
+    #[test]
+    fn slot_gets_a_new_owner_only_if_it_can_be_copied() {
+        let [old, new] = ["old", "new"].map(|name| name.parse::<NodeId>().unwrap());
+        let nodes: Confirmations = [(old, None), (new, Some(SlotSet::default()))].into();
+        let actual = [vec![old]];
+        for reachable in [vec![new], vec![new, old]] {
+            let mut plan = Plan::new(SlotSet::ALL, &actual, &[vec![new]], &nodes);
+            plan.keep_unreachable(SlotSet::ALL, &actual, &reachable);
+            assert_eq!(plan.changed.contains_key(&0), reachable.contains(&old));
         }
     }
 

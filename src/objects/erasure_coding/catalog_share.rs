@@ -1,7 +1,7 @@
 //! Maintains this node's slots of the pack catalog, and reads the slots of other nodes
 //! (decision 0147).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +31,12 @@ const COPIES_MAX: usize = 8;
 const ROOM_BYTES: u64 = 1024 * 1024;
 /// Limits counting the buffer, which is the whole catalog in a small region, to 1% of the time.
 const COUNT_THROTTLE: Throttle = Throttle::new(99);
+/// Number of buffered rows at which packing and compaction pause. They take about 70 MB.
+const BUFFERED_ROWS_MAX: u64 = 500_000;
+/// Limits the checks against [`BUFFERED_ROWS_MAX`] to 5% of the time.
+const BUFFER_THROTTLE: Throttle = Throttle::new(19).at_most(Duration::from_secs(10));
+/// Maximum wait for the proof that a slot is unreachable, rather than this node partitioned.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Coordinates the writers of this node's slots.
 #[derive(Default)]
@@ -40,6 +46,8 @@ pub(crate) struct ShareState {
     changed: Notify,
     /// The result of [`assignment`], and the state for which it was decoded.
     assignment: parking_lot::Mutex<Option<(Option<ShardingState>, Arc<Assignment>)>>,
+    /// The result of [`is_buffer_full`], and the time at which it expires.
+    is_full: parking_lot::Mutex<Option<(bool, Instant)>>,
 }
 
 /// The owners of all slots.
@@ -73,6 +81,30 @@ pub(super) fn assignment(region: &PackRegion) -> Result<Arc<Assignment>, ReadErr
     Ok(assignment)
 }
 
+/// Returns whether changes that can wait must wait until rows have moved from the buffer to the slots.
+pub(super) async fn is_buffer_full(region: &PackRegion) -> Result<bool, RequestError> {
+    if !region.slots().is_sharded()? {
+        return Ok(false);
+    }
+    let started = Instant::now();
+    let cached = *region.share.is_full.lock();
+    if let Some((is_full, _)) = cached.filter(|(_, expiry)| started < *expiry) {
+        return Ok(is_full);
+    }
+    let rows = region
+        .catalog(|catalog| catalog.slots().buffered_rows(BUFFERED_ROWS_MAX))
+        .await?;
+    let is_full = rows >= BUFFERED_ROWS_MAX;
+    *region.share.is_full.lock() = Some((is_full, Instant::now() + BUFFER_THROTTLE.delay(started)));
+    Ok(is_full)
+}
+
+fn unreachable_slot(slot: u8) -> RequestError {
+    RequestError::unavailable(format!(
+        "no reachable node has catalog slot {slot}: start the region's nodes"
+    ))
+}
+
 /// The progress of a set of queries.
 #[derive(Default)]
 struct Fetch {
@@ -97,13 +129,13 @@ impl SlotOwners for PackRegion {
                 let _ = timeout(FAILOVER_DELAY, self.catch_up()).await;
                 query_owners(self, version, &mut fetch, TIMEOUT).await?;
             }
-            match fetch.remaining.first() {
-                None => Ok(fetch.done),
-                Some(query) => Err(RequestError::unavailable(format!(
-                    "no reachable node has catalog slot {}: start the region's nodes",
-                    query.slot
-                ))),
+            // A partitioned node must not conclude that it needs replicas of all packed chunks.
+            if let Some(query) = fetch.remaining.first()
+                && !matches!(timeout(QUORUM_TIMEOUT, self.catch_up()).await, Ok(Ok(())))
+            {
+                return Err(unreachable_slot(query.slot));
             }
+            Ok(fetch.done)
         })
     }
 }
@@ -172,22 +204,27 @@ async fn query_node(
     fetch
 }
 
-/// Returns the reason against an operation that may remove the last readable copy of a slot.
-pub async fn check_catalog_slots(region: &PackRegion, check: &Check) -> Result<Option<String>, RequestError> {
-    let Some(state) = region.slots().state()? else {
-        return Ok(None);
-    };
-    let reachable = region.reachable();
-    // A running node that is retired hands over its slots first.
-    let remains = |node: &NodeId| {
-        reachable.contains(node) && matches!(check.intent_for(*node), None | Some(Intent::Retire))
-    };
-    let mut unconfirmed = SlotSet::default();
-    let mut by_node = BTreeMap::<NodeId, Vec<SlotQuery>>::new();
-    for (slot, owners) in (0..=u8::MAX).zip(region.slots().all_owners()?) {
-        if state.used.contains(slot) && owners.iter().any(|node| check.intent_for(*node).is_some()) {
-            unconfirmed.insert(slot);
-            for node in owners.into_iter().filter(remains) {
+/// The owners of one slot, each with whether it has confirmed a current copy.
+type SlotHolders = BTreeMap<NodeId, bool>;
+
+/// The confirmed copies of all used slots. Empty unless the catalog is sharded.
+#[derive(Default)]
+pub struct SlotSurvey {
+    slots: BTreeMap<u8, SlotHolders>,
+    is_rebuilding: bool,
+}
+
+impl SlotSurvey {
+    /// Queries the owners among the `responding` nodes.
+    pub async fn run(region: &PackRegion, responding: &BTreeSet<NodeId>) -> Result<Self, RequestError> {
+        let Some(state) = region.slots().state()? else {
+            return Ok(Self::default());
+        };
+        let mut slots = BTreeMap::<u8, SlotHolders>::new();
+        let mut by_node = BTreeMap::<NodeId, Vec<SlotQuery>>::new();
+        for (slot, owners) in (0..=u8::MAX).zip(region.slots().all_owners()?) {
+            for node in owners.into_iter().filter(|_| state.used.contains(slot)) {
+                slots.entry(slot).or_default().insert(node, false);
                 // Only a complete and current copy returns a result, even for an absent key.
                 let from = keys::sharded_range().from;
                 by_node.entry(node).or_default().push(SlotQuery {
@@ -197,18 +234,56 @@ pub async fn check_catalog_slots(region: &PackRegion, check: &Check) -> Result<O
                 });
             }
         }
-    }
-    let mut requests = Vec::new();
-    for (node, queries) in by_node {
-        requests.push(query_node(region, node, state.version.number, queries, TIMEOUT));
-    }
-    for response in join_all(requests).await {
-        for (query, _) in response.done {
-            unconfirmed.remove(query.slot);
+        by_node.retain(|node, _| responding.contains(node));
+        let nodes: Vec<NodeId> = by_node.keys().copied().collect();
+        let mut requests = Vec::new();
+        for (node, queries) in by_node {
+            requests.push(query_node(region, node, state.version.number, queries, TIMEOUT));
         }
+        for (response, node) in join_all(requests).await.into_iter().zip(nodes) {
+            for (query, _) in response.done {
+                slots.entry(query.slot).or_default().insert(node, true);
+            }
+        }
+        Ok(Self {
+            slots,
+            is_rebuilding: state.is_rebuilding,
+        })
     }
-    let count = unconfirmed.slots().count();
-    Ok((count > 0).then(|| format!("{count} slots of the pack catalog would have no reachable copy")))
+
+    /// Returns whether the region has slots to copy or rebuild, and needs no intervention to do so.
+    #[must_use]
+    pub fn has_pending(&self, responding: &BTreeSet<NodeId>, staying: &BTreeSet<NodeId>) -> bool {
+        let is_down = |node: &NodeId| staying.contains(node) && !responding.contains(node);
+        let is_pending = |holders: &SlotHolders| {
+            let is_blocked = holders.keys().any(is_down) && !holders.values().any(|has_copy| *has_copy);
+            !is_blocked
+                && holders
+                    .iter()
+                    .any(|(node, has_copy)| !*has_copy && !is_down(node))
+        };
+        self.is_rebuilding || self.slots.values().any(is_pending)
+    }
+
+    /// Returns the reason against an operation that would leave too few copies of a slot.
+    #[must_use]
+    pub fn reason_against(&self, check: &Check) -> Option<String> {
+        // A running node that is retired hands over its slots first.
+        let remains = |node: NodeId| matches!(check.intent_for(node), None | Some(Intent::Retire));
+        let mut count = 0;
+        for holders in self.slots.values() {
+            let needed = match holders.keys().find_map(|node| check.intent_for(*node)) {
+                Some(Intent::Destroy) => 2,
+                Some(Intent::Stop | Intent::Retire) => 1,
+                None => 0,
+            };
+            let copies = holders
+                .iter()
+                .filter(|(node, has_copy)| **has_copy && remains(**node));
+            count += usize::from(copies.count() < needed);
+        }
+        (count > 0).then(|| format!("{count} slots of the pack catalog would have too few reachable copies"))
+    }
 }
 
 /// Changes this node's slots durably. `prepare` observes all earlier changes, even canceled ones.
@@ -229,8 +304,9 @@ async fn write<T: Send + 'static>(
     Ok(value)
 }
 
-/// Stores the sealed batch, and returns this node's slots that are up to date at `revision`.
-pub(super) async fn sync(region: &PackRegion, revision: u64) -> Result<SlotSet, RequestError> {
+/// Stores the sealed batch, and returns this node's slots that are up to date at `revision`. Also
+/// returns whether this node has yet to restore rows of lost slots.
+pub(super) async fn sync(region: &PackRegion, revision: u64) -> Result<(SlotSet, bool), RequestError> {
     if region
         .slots()
         .state()?
@@ -238,13 +314,16 @@ pub(super) async fn sync(region: &PackRegion, revision: u64) -> Result<SlotSet, 
     {
         region.catch_up().await?;
     }
+    let rebuilding = region.slots().state()?.filter(|state| state.is_rebuilding);
+    let loss = rebuilding.and_then(|state| state.resets.into_values().max());
+    let is_rebuilding = loss.is_some_and(|loss| !region.stats.sweeps.poll_rebuild(loss));
     region.share.changed.notify_one();
     let node = region.identity.node;
     let stored = write(region, move |slots, set| {
         slots.0.check_writable(ROOM_BYTES)?;
         slots.store_batch(node, revision, set)
     });
-    let current = stored.await?;
+    let current = stored.await?.map(|slots| (slots, is_rebuilding));
     current.ok_or_else(|| RequestError::unavailable("the slots of the pack catalog have changed"))
 }
 
@@ -262,14 +341,15 @@ async fn copy_slot(region: &PackRegion, state: &ShardingState, slot: u8) -> Resu
         let until = Some((range.to.clone(), u32::MAX));
         let queries = vec![SlotQuery { slot, from, until }];
         let fetched = region.fetch(copy.version.number, queries).await?.pop();
-        let (_, page) = fetched.ok_or_else(|| RequestError::internal("a catalog query has no result"))?;
+        let (_, page) = fetched.ok_or_else(|| unreachable_slot(slot))?;
         let is_first = copy.rows == 0;
         copy.rows += page.rows.len() as u64;
         next = page.next_key();
         let written = write(region, move |slots, set| {
             let state = slots.state()?.unwrap_or_default();
             let is_current = state.version == copy.version && state.resets.get(&slot).copied() == copy.reset;
-            if !is_current || slots.copy(&state, slot)?.is_some() {
+            // After a rollback of the region, the source can have a copy from the discarded history.
+            if !is_current || !state.is_current(page.version) || slots.copy(&state, slot)?.is_some() {
                 return Ok(None);
             }
             if is_first {
@@ -322,8 +402,15 @@ impl ShareKeeper {
         if self.pruned != Some(state.revision) {
             let dropped = write(region, move |slots, set| {
                 let owned = slots.owned_by(node)?;
-                for slot in (0..=u8::MAX).filter(|slot| !owned.contains(*slot)) {
-                    slots.drop_copy(slot, set)?;
+                let Some(state) = slots.state()? else {
+                    return Ok(None);
+                };
+                for slot in 0..=u8::MAX {
+                    // A reset or a rollback leaves rows that no batch deletes, not even for an erasure.
+                    let is_obsolete = !state.used.contains(slot) && slots.copy(&state, slot)?.is_none();
+                    if is_obsolete || !owned.contains(slot) {
+                        slots.drop_copy(slot, set)?;
+                    }
                 }
                 set.mark_essential();
                 Ok(Some(()))

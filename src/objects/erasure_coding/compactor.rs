@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::erasure_coding::agenda::{Summary, Visit};
 use crate::erasure_coding::catalog_repair::{Entries, check_pack};
+use crate::erasure_coding::catalog_share::is_buffer_full;
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::orphans::Orphans;
 use crate::erasure_coding::pack_usage::{self, Inspection, is_live};
@@ -349,11 +350,23 @@ impl Compactor {
         } else {
             MovedChunks::InWrongTier
         };
-        scan.visit.summary.moving_bytes += self.queue_moves(inspection, selection, &mut scan.queue);
+        let is_postponed = !is_converted && self.must_wait(pack, scan).await?;
+        let mut discarded = PackQueue::default();
+        let queue = if is_postponed {
+            &mut discarded
+        } else {
+            &mut scan.queue
+        };
+        scan.visit.summary.moving_bytes += self.queue_moves(inspection, selection, queue);
         if scan.visit.summary.moving_bytes > 0 {
             scan.visit.repeat();
         }
         Ok(())
+    }
+
+    /// Returns whether rewriting or deleting a pack must wait for room in the catalog's buffer.
+    async fn must_wait(&self, pack: &Pack, scan: &Scan) -> Result<bool, RequestError> {
+        Ok(!scan.is_urgent(pack) && is_buffer_full(&self.region).await?)
     }
 
     /// Retires a pack without live chunks, and deletes a retired pack once that is due.
@@ -384,7 +397,9 @@ impl Compactor {
         );
         if !is_needed && is_due && !self.is_quarantined(inspection, scan).await? {
             scan.visit.repeat();
-            scan.has_worked |= self.delete(&pack).await?;
+            if !self.must_wait(&pack, scan).await? {
+                scan.has_worked |= self.delete(&pack).await?;
+            }
         } else if !is_needed && !is_due {
             scan.visit.repeat_after(wait);
             scan.visit

@@ -9,6 +9,7 @@ use atoll_core::model::health::Subject;
 use atoll_core::model::objects::{
     ChunkId, Pack, PackId, PackState, ShardHealth, ShardId, ShardState, SlotSet, Stripe,
 };
+use atoll_storage::PackLookup;
 
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::reader::PackReader;
@@ -48,12 +49,13 @@ impl<'a> PackInspector<'a> {
         while self.inspected.len() > CACHED_PACKS_MAX {
             self.inspected.pop_last();
         }
-        let located = self.reader.locate(ids).await?;
-        let mut new: BTreeMap<PackId, &Pack> = located
-            .iter()
-            .flatten()
-            .map(|(pack, _)| (pack.id, pack))
-            .collect();
+        let found = self.reader.find(ids).await?;
+        let mut new = BTreeMap::<PackId, &Pack>::new();
+        for lookup in &found {
+            if let PackLookup::Packed(pack) = lookup {
+                new.insert(pack.id, pack);
+            }
+        }
         new.retain(|id, _| !self.inspected.contains_key(id));
         let shards: Vec<_> = new.values().flat_map(|pack| pack.shards()).copied().collect();
         let states = self.reader.probe(shards).await;
@@ -64,9 +66,10 @@ impl<'a> PackInspector<'a> {
             };
             self.inspected.insert(id, copy);
         }
-        let copies = located.iter().map(|location| {
-            let (pack, _) = location.as_ref()?;
-            self.inspected.get(&pack.id).cloned()
+        let copies = found.iter().map(|lookup| match lookup {
+            PackLookup::Packed(pack) => self.inspected.get(&pack.id).cloned(),
+            PackLookup::Unlisted => None,
+            PackLookup::Unknown => Some(self.unknown_pack()),
         });
         Ok(copies.collect())
     }
@@ -99,6 +102,25 @@ impl<'a> PackInspector<'a> {
             stripes.push((stripe, data));
         }
         Ok(stripes)
+    }
+
+    /// Describes a pack that cannot be read, and that may have shards on any node.
+    fn unknown_pack(&self) -> PackedCopy {
+        let holders = Holders {
+            nodes: self.reader.region.reachable(),
+            needed: usize::MAX,
+        };
+        PackedCopy {
+            redundancy: Redundancy {
+                subject: Subject::Shards,
+                forms: vec![holders],
+                quorum: None,
+                elsewhere: Elsewhere::Unknown,
+                target: 0,
+                is_rebuilding: false,
+            },
+            is_active: false,
+        }
     }
 
     fn redundancy(&mut self, pack: &Pack, states: &BTreeMap<ShardId, ShardState>) -> Redundancy {

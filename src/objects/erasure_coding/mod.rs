@@ -63,7 +63,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub use self::catalog_share::check_catalog_slots;
+pub use self::catalog_share::SlotSurvey;
 pub use self::compactor::{Compactor, ErasureProgress};
 pub use self::inspector::{PackInspector, PackedCopy};
 pub use self::reader::PackReader;

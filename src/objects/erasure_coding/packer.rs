@@ -16,6 +16,7 @@ use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use tokio::time::Instant;
 
 use crate::erasure_coding::agenda::{Agenda, Pace, Step, Summary, Visit};
+use crate::erasure_coding::catalog_share::is_buffer_full;
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::next_scan;
 use crate::erasure_coding::region::{PackRegion, unavailable};
@@ -259,10 +260,22 @@ impl Packer {
         let size = |batch: &[Queued]| batch.iter().map(|chunk| u64::from(chunk.len)).sum::<u64>();
         scan.queue
             .retain(|batch| overdue.contains(&batch[0].id) || size(batch) >= BATCH_BYTES_MIN);
-        match writer.flush(&mut scan.queue).await {
+        match self.write(&mut scan.queue).await {
             Ok(has_written) => scan.has_worked |= has_written,
             Err(error) => scan.error = Some(error),
         }
+    }
+
+    /// Empties `queue`, and returns whether a pack was written. Later runs find unwritten chunks again.
+    async fn write(&self, queue: &mut PackQueue) -> Result<bool, RequestError> {
+        if queue.len() > 0 && is_buffer_full(&self.region).await? {
+            queue.retain(|_| false);
+            return Err(RequestError::unavailable(
+                "packing is paused until the buffered rows of the pack catalog have moved to their \
+                 slots: start or replace the nodes that are down",
+            ));
+        }
+        self.writer.flush(queue).await
     }
 
     /// Adds the changes since the last run to the agenda.

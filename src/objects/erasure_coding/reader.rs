@@ -17,6 +17,7 @@ use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::env::{Clock as _, ColdError, ColdTier};
 use atoll_storage::compression::decompress;
+use atoll_storage::{CatalogReader, PackLookup};
 use bytes::Bytes;
 use futures_util::future::{select_ok, try_join_all};
 use futures_util::stream::{self, FuturesUnordered};
@@ -41,6 +42,13 @@ const PROBE_HEDGE_DELAY: Duration = Duration::from_millis(200);
 const COLD_PROBES_MAX: usize = 16;
 /// Typical size of a cached chunk, which determines the size of the cache's tables.
 const CACHED_CHUNK_BYTES: u64 = 256 * 1024;
+
+fn rebuilding() -> RequestError {
+    RequestError::unavailable(format!(
+        "{}: lost slots are being rebuilt; try again later",
+        CatalogReader::UNAVAILABLE
+    ))
+}
 
 #[derive(Clone)]
 struct ByLength;
@@ -108,6 +116,28 @@ impl PackReader {
             .await
     }
 
+    /// Returns the pack of each chunk. The pack is unknown if its slot is unreachable, or may be
+    /// among the slots that are being rebuilt.
+    pub(crate) async fn find(&self, ids: &[ChunkId]) -> Result<Vec<PackLookup>, RequestError> {
+        if !self.region.chunks.has_packs() {
+            return Ok(vec![PackLookup::Unlisted; ids.len()]);
+        }
+        let was_rebuilding = self.region.slots().is_rebuilding()?;
+        let ids = ids.to_vec();
+        let mut found: Vec<PackLookup> = self
+            .region
+            .catalog(move |catalog| ids.iter().map(|id| catalog.find(id)).collect())
+            .await?;
+        if was_rebuilding || self.region.slots().is_rebuilding()? {
+            for lookup in &mut found {
+                if matches!(lookup, PackLookup::Unlisted) {
+                    *lookup = PackLookup::Unknown;
+                }
+            }
+        }
+        Ok(found)
+    }
+
     /// Like [`Self::locate`], but first tries to bring the local catalog up to date.
     async fn locate_latest(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RequestError> {
         if self.region.chunks.has_packs() {
@@ -147,7 +177,13 @@ impl PackReader {
 
     /// Explains why the pack that has a chunk cannot supply it, or returns `None` if there is none.
     pub(crate) async fn explain_failure(&self, id: ChunkId) -> Option<RequestError> {
-        let (pack, _) = self.locate(&[id]).await.ok()?.pop()??;
+        let location = match self.locate(&[id]).await {
+            Ok(mut located) => located.pop()?,
+            Err(error) => return Some(RequestError::unavailable(error.to_string())),
+        };
+        let Some((pack, _)) = location else {
+            return self.region.slots().is_rebuilding().ok()?.then(rebuilding);
+        };
         let cause = match pack.tier {
             Tier::Cold if pack.is_lost() => "it is missing from the cold store, or corrupt",
             Tier::Cold => "the cold store cannot be read",
@@ -390,6 +426,17 @@ impl PackReader {
         }
     }
 
+    /// Like [`Self::available`], for callers that treat `false` as evidence of a loss. Fails instead
+    /// of returning `false` while lost slots of the catalog are being rebuilt.
+    pub(crate) async fn confirm_available(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
+        let was_rebuilding = self.region.slots().is_rebuilding()?;
+        let available = Box::pin(self.available(ids)).await?;
+        if available.contains(&false) && (was_rebuilding || self.region.slots().is_rebuilding()?) {
+            return Err(rebuilding());
+        }
+        Ok(available)
+    }
+
     async fn available_at(&self, located: &[Option<(Pack, Extent)>]) -> Result<Vec<bool>, RequestError> {
         fn pieces((pack, extent): &(Pack, Extent)) -> impl Iterator<Item = Shard> {
             let stripes = pack.stripe.iter();
@@ -445,10 +492,11 @@ impl PackReader {
     /// Removes the chunks that are in an active pack from `ids`. Such a chunk is as durable as a
     /// chunk on a majority of replicas.
     pub(crate) async fn retain_unpacked(&self, ids: &mut Vec<ChunkId>) -> Result<(), RequestError> {
-        if self.locate(ids).await?.iter().any(Option::is_some) {
+        let found = self.find(ids).await?;
+        if found.iter().any(|lookup| matches!(lookup, PackLookup::Packed(_))) {
             self.region.catch_up().await?;
-            let mut located = self.locate(ids).await?.into_iter();
-            ids.retain(|_| !located.next().flatten().is_some_and(|(pack, _)| pack.is_active()));
+            let mut found = self.find(ids).await?.into_iter();
+            ids.retain(|_| !matches!(found.next(), Some(PackLookup::Packed(pack)) if pack.is_active()));
         }
         Ok(())
     }

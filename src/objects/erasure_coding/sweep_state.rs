@@ -33,6 +33,8 @@ struct State {
     should_expire: bool,
     has_unreadable_data: bool,
     adopted: u64,
+    /// The latest loss of catalog slots for which scans were requested.
+    loss: Option<u64>,
     held: BTreeMap<UnknownKind, Amount>,
 }
 
@@ -52,6 +54,18 @@ impl SweepState {
         state.requests += 1;
         state.should_expire |= action == QuarantineAction::Expire;
         self.requested.iter().for_each(Notify::notify_one);
+    }
+
+    /// Requests the scans that restore lost catalog rows, once per `loss`. Returns whether they have
+    /// succeeded. The sweepers repeat a failed scan.
+    pub(crate) fn poll_rebuild(&self, loss: u64) -> bool {
+        let previous = self.state.lock().loss;
+        if previous != Some(loss) {
+            self.request(QuarantineAction::Scan);
+            self.state.lock().loss = Some(loss);
+        }
+        let report = self.report();
+        !report.is_scanning && report.error.is_none()
     }
 
     pub async fn requested(&self, sweep: Sweep) {

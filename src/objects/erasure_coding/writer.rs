@@ -37,6 +37,7 @@ pub struct Queued {
 }
 
 /// Chunks in the order in which they will be packed.
+#[derive(Default)]
 pub struct PackQueue {
     /// The value of [`PackWriter::generation`] before the chunks were found to be referenced.
     generation: u64,

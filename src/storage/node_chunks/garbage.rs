@@ -13,11 +13,11 @@ use atoll_runtime::env::store::{Store, StoreError};
 use atoll_runtime::env::{ChunkError, IsUsed};
 
 use super::{NodeChunks, store_error};
-use crate::chunk_demand::{DemandReader, may_be_packed};
+use crate::chunk_demand::{DemandReader, find_locally};
 use crate::chunk_markers::{Garbage, GarbageScan, marker, read_releases, release_unknown};
 use crate::chunk_queues::QueuePage;
 use crate::chunk_references::{PART_MARKER, ReferenceStatus, reference_key, referenced_after};
-use crate::pack_catalog::PackCatalog;
+use crate::pack_catalog::{PackCatalog, PackLookup};
 
 /// The treatment of the release markers of chunks that this node does not store.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -318,7 +318,10 @@ impl NodeChunks {
             for chunk in listed {
                 let status = ReferenceStatus::read(store, &chunk)?;
                 let is_recorded = status.unused_since.is_some() && status.held_since.is_none();
-                if status.is_released && !is_recorded && may_be_packed(store, &chunk)? {
+                if status.is_released
+                    && !is_recorded
+                    && !matches!(find_locally(store, &chunk)?, PackLookup::Unlisted)
+                {
                     let value = if status.is_deleted { &[][..] } else { PART_MARKER };
                     changes.push(marker(chunk, Some(value.to_vec())));
                 }

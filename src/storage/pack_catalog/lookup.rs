@@ -28,7 +28,8 @@ const INTERLEAVED_ROWS: u32 = 16;
 
 /// Access to the slots on the region's nodes.
 pub trait SlotOwners: Send + Sync {
-    /// Returns the result of every query, from copies that include the batch number `version`.
+    /// Returns results from copies that include the batch number `version`. Omits the queries for
+    /// slots without a reachable copy, and fails if this node may itself be partitioned.
     fn fetch(
         &self,
         version: u64,
@@ -42,6 +43,8 @@ pub(crate) struct Lookups {
     /// Each result has the batch number for which it was requested.
     pub(super) fetched: BTreeMap<SlotQuery, (u64, SlotPage)>,
     pub(super) pending: Mutex<BTreeSet<SlotQuery>>,
+    /// The queries for which no owner has returned a result.
+    failed: BTreeSet<SlotQuery>,
 }
 
 /// The origin of the rows that are not in the buffer.
@@ -67,7 +70,7 @@ pub(super) enum Spread {
 }
 
 pub(super) fn unavailable(reason: &str) -> ReadError {
-    StoreError::Remote(format!("the pack catalog is unavailable: {reason}")).into()
+    StoreError::Remote(format!("{}: {reason}", CatalogReader::UNAVAILABLE)).into()
 }
 
 impl PackCatalog<'_> {
@@ -119,6 +122,12 @@ impl PackCatalog<'_> {
             && (may_be_older || *version == current)
         {
             return Ok(Some(page.clone()));
+        }
+        if lookups.failed.contains(&query) {
+            return Err(unavailable(&format!(
+                "no reachable node has catalog slot {}: start the region's nodes",
+                query.slot
+            )));
         }
         lookups.pending.lock().insert(query);
         Ok(None)
@@ -189,6 +198,9 @@ pub struct CatalogReader {
 }
 
 impl CatalogReader {
+    /// The start of every error message about rows that are temporarily unreadable.
+    pub const UNAVAILABLE: &str = "the pack catalog is unavailable";
+
     pub(crate) fn new(database: Database) -> Self {
         Self {
             database,
@@ -285,8 +297,10 @@ impl CatalogReader {
         };
         let version = state.version.number;
         let queries = Vec::from_iter(std::mem::take(lookups.pending.get_mut()));
+        lookups.failed.extend(queries.iter().cloned());
         let fetched = owners.fetch(version, queries).await;
         for (query, page) in fetched.map_err(|error| unavailable(&error.to_string()))? {
+            lookups.failed.remove(&query);
             lookups.fetched.insert(query, (version, page));
         }
         Ok(())

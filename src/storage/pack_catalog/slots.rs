@@ -62,6 +62,11 @@ impl CatalogSlots<'_> {
             .ok_or_else(|| unavailable("it is being installed"))
     }
 
+    /// Returns whether lost slots are being rebuilt, so that an absent row proves no loss of data.
+    pub fn is_rebuilding(self) -> Result<bool, ReadError> {
+        Ok(self.state()?.is_some_and(|state| state.is_rebuilding))
+    }
+
     /// Returns the nodes that store a slot or are copying it. Empty unless the catalog is sharded.
     pub fn owners(self, slot: u8) -> Result<Vec<NodeId>, ReadError> {
         Ok(read_value(self.0, Family::Packs, &keys::owners(slot), decode)?.unwrap_or_default())
@@ -98,7 +103,7 @@ impl CatalogSlots<'_> {
         let Some(state) = self.state()? else {
             return Ok(false);
         };
-        Ok(state.needs_recount || !self.owned_by(node)?.is_empty())
+        Ok(state.needs_recount || state.is_rebuilding || !self.owned_by(node)?.is_empty())
     }
 
     fn marker(self, slot: u8) -> Result<Option<SlotCopy>, ReadError> {
@@ -108,10 +113,9 @@ impl CatalogSlots<'_> {
 
     /// Returns this node's copy of a slot if it is complete and current.
     pub fn copy(self, state: &ShardingState, slot: u8) -> Result<Option<SlotCopy>, ReadError> {
-        Ok(self.marker(slot)?.filter(|copy| {
-            let is_current = copy.version == state.version || Some(copy.version) == state.sealed;
-            is_current && copy.reset == state.resets.get(&slot).copied()
-        }))
+        Ok(self
+            .marker(slot)?
+            .filter(|copy| state.is_current(copy.version) && copy.reset == state.resets.get(&slot).copied()))
     }
 
     /// Returns `None` unless this node has an intact copy that includes the batch `version`.
@@ -122,9 +126,9 @@ impl CatalogSlots<'_> {
         query: &SlotQuery,
     ) -> Result<Option<SlotPage>, ReadError> {
         let copy = self.copy(state, query.slot)?;
-        if copy.is_none_or(|copy| copy.version.number < version) {
+        let Some(copy) = copy.filter(|copy| copy.version.number >= version) else {
             return Ok(None);
-        }
+        };
         let from = keys::in_slot(query.slot, &query.from);
         let mut page = SlotPage::default();
         if let Some((to, limit)) = &query.until {
@@ -136,6 +140,7 @@ impl CatalogSlots<'_> {
         } else if let Some(value) = self.0.get(Family::Packs, &from)? {
             page.rows.push((query.from.clone(), value.to_vec()));
         }
+        page.version = copy.version;
         let is_intact = !page.rows.iter().any(|(key, value)| keys::is_corrupt(key, value));
         // The copy may have been dropped during the read.
         Ok((is_intact && self.marker(query.slot)?.is_some()).then_some(page))
@@ -287,6 +292,7 @@ impl CatalogSlots<'_> {
                     state.used.remove(slot);
                     state.resets.insert(slot, state.revision);
                     state.needs_recount = true;
+                    state.is_rebuilding = true;
                 }
             }
             (ShardingStep::Seal { nonce, rows }, None) => {
@@ -317,6 +323,7 @@ impl CatalogSlots<'_> {
                 set.put(Family::Packs, &keys::TOTALS, &encode(totals));
                 state.needs_recount = false;
             }
+            (ShardingStep::FinishRebuild, _) => state.is_rebuilding = false,
             (ShardingStep::Seal { .. }, Some(_)) | (ShardingStep::Evict, None) => return Ok(()),
         }
         set.put(Family::Packs, &keys::SHARDING, &encode(&state));

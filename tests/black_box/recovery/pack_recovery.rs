@@ -55,9 +55,13 @@ fn files(cluster: &Cluster, directory: &str) -> BTreeSet<PathBuf> {
 
 /// Starts three nodes with one object disk each, and waits until the objects exist only in stripes.
 async fn start(tables: &str) -> Cluster {
+    start_region(3, tables).await
+}
+
+async fn start_region(nodes: usize, tables: &str) -> Cluster {
     let cluster = Cluster::builder()
         .regions(1)
-        .nodes(3)
+        .nodes(nodes)
         .partitions(1)
         .tables(tables)
         .prepare()
@@ -309,4 +313,43 @@ async fn encrypted_disks_are_adopted_after_two_nodes_lose_their_data_directories
     run(&cluster, &["node", "add", "us-east-2", "--no-wait"]).expect(0);
     run(&cluster, &["node", "add", "us-east-3"]).expect(0);
     (0..OBJECTS).for_each(|number| read(&cluster, number).unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a five-node region twice"]
+async fn encrypted_slots_survive_a_restart_and_offline_verification_reports_its_limits() {
+    let tables = TABLES.replace("[storage]\n", "[storage]\nunsharded_catalog_rows = 0\n");
+    let cluster = start_region(5, &format!("{tables}[encryption]\nkey_file = 'root.key'\n")).await;
+    wait_until("each row is on four nodes", async || {
+        let mut rows = Vec::<usize>::new();
+        for node in cluster.nodes() {
+            let page = node.call("GET", "/metrics", "").await.text();
+            let line = page
+                .lines()
+                .find(|line| line.starts_with("atoll_pack_catalog_rows"));
+            rows.push(line.unwrap().rsplit(' ').next().unwrap().parse().unwrap());
+        }
+        // Five equal counts would also result from an unsharded catalog.
+        let is_divided = rows.iter().sum::<usize>() % 4 == 0 && rows.iter().min() != rows.iter().max();
+        check(is_divided && !rows.contains(&0), format!("{rows:?}"))
+    })
+    .await;
+    stop_nodes(&cluster).await;
+    let mut has_unverified = false;
+    for node in cluster.nodes() {
+        let [data, config, certs] =
+            [node.data(), node.config(), node.certificates()].map(|path| path.display().to_string());
+        let report = atoll(&["verify", "--data", &data, "--config", &config, "--certs", &certs])
+            .expect(0)
+            .stdout;
+        assert!(
+            report.contains("NOT VERIFIED") && !report.contains("passed"),
+            "{report}"
+        );
+        has_unverified |= !report.contains("whether 0 referenced");
+    }
+    assert!(has_unverified);
+    start_nodes(&cluster).await;
+    (0..OBJECTS).for_each(|number| read(&cluster, number).unwrap());
+    run(&cluster, &["verify"]).expect(0);
 }

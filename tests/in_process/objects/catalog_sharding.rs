@@ -1,11 +1,20 @@
 //! Tests that the pack catalog is divided among the nodes of a growing region.
 
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
 use atoll_core::format::keys::packs as keys;
+use atoll_core::model::objects::ChunkId;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_node::NodePorts;
+use atoll_runtime::env::ColdTier;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
-use atoll_storage::CatalogSlots;
+use atoll_storage::{CatalogSlots, MemoryCold};
 
 use crate::harness::objects::content;
 use crate::harness::{ClusterBuilder, ClusterNode, TestCluster, until};
+use crate::objects::durability::{survey, verdict};
 use crate::objects::packs::put;
 
 const OBJECTS: u64 = 60;
@@ -37,7 +46,11 @@ fn index_rows(node: &ClusterNode) -> u64 {
 }
 
 async fn upload(cluster: &TestCluster) {
-    for key in (0..OBJECTS).map(|number| number.to_string()) {
+    upload_from(cluster, 0).await;
+}
+
+async fn upload_from(cluster: &TestCluster, first: u64) {
+    for key in (first..OBJECTS).map(|number| number.to_string()) {
         put(&cluster[0], &key, "STANDARD", &content(&key, OBJECT_BYTES)).await;
     }
     until(async || {
@@ -69,11 +82,15 @@ async fn assert_readable(node: &ClusterNode) {
 }
 
 fn wipe_slots(node: &ClusterNode) {
+    wipe(node, &(0..=u8::MAX));
+}
+
+fn wipe(node: &ClusterNode, slots: &RangeInclusive<u8>) {
     let mut set = WriteSet::new();
     set.delete_range(
         Family::Packs,
-        &keys::slot_range(0).from,
-        &keys::slot_range(u8::MAX).to,
+        &keys::slot_range(*slots.start()).from,
+        &keys::slot_range(*slots.end()).to,
     );
     node.disk.store.write(&[set], Durability::Synced).unwrap();
 }
@@ -141,5 +158,173 @@ async fn lost_slots_are_copied_or_rebuilt_and_a_leaving_node_hands_over_its_slot
     );
     cluster.stop_node("us-4").await;
     assert_readable(&cluster[0]).await;
+    cluster.stop().await;
+}
+
+async fn is_rebuilding(node: &ClusterNode) -> bool {
+    node.request_ok("GET /v1/cluster/nodes", "").await.json()["rebuilding"] == true
+}
+
+async fn read_error(node: &ClusterNode, key: &str) -> String {
+    let version = node.find_object(key).await.unwrap();
+    let read = node.read_object(key, &version, 0..OBJECT_BYTES).await;
+    read.map(drop).unwrap_err().to_string()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "rebuilds the catalog of a five-node region"]
+async fn chunks_are_reported_as_lost_only_after_their_slots_are_rebuilt() {
+    let cold = Arc::new(MemoryCold::default());
+    let tier = ColdTier::new(Arc::<MemoryCold>::clone(&cold));
+    let builder = region(5).ports(move |_, ports| NodePorts {
+        cold: Some(tier.clone()),
+        ..ports
+    });
+    let cluster = builder.start_with_bucket().await;
+    let node = &cluster[0];
+    put(node, "0", "GLACIER_IR", &content("0", OBJECT_BYTES)).await;
+    upload_from(&cluster, 1).await;
+    settle(&cluster).await;
+
+    // The rebuild cannot finish without the cold store.
+    cold.mark_unreachable();
+    cluster.nodes().iter().for_each(wipe_slots);
+    until(async || slots(node).state().unwrap().unwrap().is_rebuilding).await;
+    until(async || {
+        let found = survey(node).await;
+        assert_eq!(found["durability"]["state"], "unavailable", "{found}");
+        found["objects"].as_array().unwrap().len() == 1
+    })
+    .await;
+    let error = read_error(node, "0").await;
+    assert!(error.contains("being rebuilt"), "{error}");
+    assert_eq!(verdict(node, "stop", "us-2").await["safe"], false);
+
+    cold.clear_unreachable();
+    until(async || !slots(node).is_rebuilding().unwrap()).await;
+    assert_readable(node).await;
+    settle(&cluster).await;
+
+    cold.objects().clear();
+    cluster.nodes().iter().for_each(wipe_slots);
+    until(async || survey(node).await["durability"]["state"] == "lost").await;
+    assert_eq!(survey(node).await["objects"].as_array().unwrap().len(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "restarts a five-node region"]
+async fn last_copy_of_a_slot_is_protected_and_its_loss_affects_no_other_slot() {
+    let mut cluster = region(5).start_with_bucket().await;
+    upload(&cluster).await;
+    settle(&cluster).await;
+    // Prevents the repair of the slot.
+    cluster.config.storage.pack_interval = Duration::from_secs(3600);
+    cluster.config.storage.repair_after = Duration::from_secs(3600);
+    let names = ["us-1", "us-2", "us-3", "us-4", "us-5"];
+    for name in names {
+        cluster.stop_node(name).await;
+    }
+    cluster.start_nodes(&names).await;
+    let node = &cluster[0];
+    until(async || !is_rebuilding(node).await).await;
+
+    let mut chunks = Vec::<ChunkId>::new();
+    for number in 0..OBJECTS {
+        chunks.extend(node.find_object(&number.to_string()).await.unwrap().chunks());
+    }
+    let slot_of = |id: &ChunkId| keys::slot_of(&keys::chunk(id)).unwrap();
+    let has_pack = |slot| {
+        let mut shards = cluster.nodes().iter().flat_map(|node| node.disk.shards.ids());
+        shards.any(|id| keys::slot_of(&keys::pack(id.pack)) == Some(slot))
+    };
+    let number = chunks.iter().position(|id| !has_pack(slot_of(id))).unwrap();
+    let slot = slot_of(&chunks[number]);
+    let affected = chunks.iter().filter(|id| slot_of(id) == slot).count();
+    let owners = slots(node).owners(slot).unwrap();
+    let last = owners[3].as_str();
+    until(async || verdict(node, "stop", last).await["safe"] == true).await;
+    for (owner, remaining) in owners.iter().zip([3, 2, 1, 0]) {
+        wipe(cluster.node(owner.as_str()), &(slot..=slot));
+        for (action, needed) in [("stop", 2), ("destroy", 3)] {
+            let reasons = verdict(node, action, last).await["reasons"].to_string();
+            assert_eq!(
+                reasons.contains("1 slots"),
+                remaining < needed,
+                "{action}: {reasons}"
+            );
+        }
+        assert!(is_rebuilding(node).await);
+    }
+
+    let found = survey(node).await;
+    assert_eq!(found["durability"]["state"], "unavailable", "{found}");
+    assert_eq!(found["objects"].as_array().unwrap().len(), affected);
+    let to_pull = node.chunks().missing_after(None).await.unwrap();
+    assert_eq!(to_pull.ids.len(), affected);
+    let error = read_error(node, &number.to_string()).await;
+    assert!(error.contains("no reachable node has catalog slot"), "{error}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "fills the catalog's buffer in a five-node region"]
+async fn full_buffer_pauses_packing_and_removal_waits_for_slots() {
+    let mut cluster = region(5).prepare();
+    cluster.config.storage.repair_after = Duration::from_secs(3600);
+    cluster
+        .start_nodes(&["us-1", "us-2", "us-3", "us-4", "us-5"])
+        .await;
+    cluster.create_bucket().await;
+    upload(&cluster).await;
+    settle(&cluster).await;
+    let dead = cluster.node("us-5").id;
+    cluster.stop_node("us-5").await;
+
+    let filler = |number: u32| [&keys::sharded_range().from[..], &[0xff; 8], &number.to_be_bytes()].concat();
+    let mut set = WriteSet::new();
+    for number in 0..500_000 {
+        set.put(Family::Packs, &filler(number), keys::TOMBSTONE);
+    }
+    let node = &cluster[cluster.leader_among(&[0, 1, 2, 3], SYSTEM_PARTITION).await];
+    node.disk.store.write(&[set], Durability::Synced).unwrap();
+    let count_shards = || {
+        cluster
+            .nodes()
+            .iter()
+            .map(|node| node.disk.shards.ids().len())
+            .sum::<usize>()
+    };
+    let shards = count_shards();
+    put(node, "new", "STANDARD", &content("new", OBJECT_BYTES)).await;
+    until(async || {
+        let workers = node.request_ok("GET /v1/cluster/workers", "").await.json();
+        workers.to_string().contains("packing is paused")
+    })
+    .await;
+    assert_eq!(count_shards(), shards);
+
+    let mut set = WriteSet::new();
+    set.delete_range(Family::Packs, &filler(0), &filler(u32::MAX));
+    node.disk.store.write(&[set], Durability::Synced).unwrap();
+    until(async || node.disk.chunks.ids().is_empty()).await;
+
+    node.write("POST /v1/cluster/nodes/us-5/remove?force=true", "")
+        .await;
+    until(async || {
+        let found = node.request_ok("GET /v1/cluster/nodes", "").await.json();
+        let is_member = node
+            .services()
+            .inventory
+            .raft
+            .as_ref()
+            .unwrap()
+            .router
+            .region_nodes()
+            .contains(&dead);
+        !is_member && found["rebuilding"] == false
+    })
+    .await;
+    assert!(cluster.nodes().iter().all(|node| index_rows(node) >= OBJECTS));
     cluster.stop().await;
 }

@@ -15,13 +15,13 @@ use serde_json::Value;
 use crate::harness::objects::content;
 use crate::harness::{ClusterNode, TestCluster, check, until, wait_until};
 
-async fn survey(node: &ClusterNode) -> Value {
+pub(super) async fn survey(node: &ClusterNode) -> Value {
     node.request_ok("GET /v1/cluster/durability?fresh=true", "")
         .await
         .json()
 }
 
-async fn verdict(node: &ClusterNode, action: &str, targets: &str) -> Value {
+pub(super) async fn verdict(node: &ClusterNode, action: &str, targets: &str) -> Value {
     let target = format!("GET /v1/cluster/durability/check?action={action}&targets={targets}");
     node.request_ok(&target, "").await.json()
 }

@@ -129,6 +129,8 @@ pub struct DurabilityFindings {
     pub tallies: BTreeMap<Subject, Tally>,
     /// Whether some partition has too few up-to-date voters to accept writes.
     pub has_lost_quorum: bool,
+    /// Whether slots of the pack catalog have yet to be copied or rebuilt.
+    pub has_pending_slots: bool,
 }
 
 impl DurabilityFindings {

@@ -71,6 +71,16 @@ pub struct ShardingState {
     pub parity: u8,
     /// Whether the totals may count packs whose records were lost.
     pub needs_recount: bool,
+    /// Whether the rows of lost slots are being restored, so that a packed chunk may be unlisted.
+    pub is_rebuilding: bool,
+}
+
+impl ShardingState {
+    /// Returns whether a copy with `version` has all rows that have left the buffer.
+    #[must_use]
+    pub fn is_current(&self, version: SlotVersion) -> bool {
+        version == self.version || Some(version) == self.sealed
+    }
 }
 
 /// Marks a node's copy of a slot as complete.
@@ -96,6 +106,8 @@ pub enum ShardingStep {
     Evict,
     /// Replaces the totals.
     Recount(CatalogTotals),
+    /// Records that all reachable nodes have restored the rows of the lost slots.
+    FinishRebuild,
 }
 
 /// A read from one slot.
@@ -113,6 +125,8 @@ pub struct SlotPage {
     pub rows: CatalogRows,
     /// Whether the range may continue after the last row.
     pub has_more: bool,
+    /// The version of the copy that was read.
+    pub version: SlotVersion,
 }
 
 impl SlotPage {

@@ -62,13 +62,9 @@ struct Baseline {
 
 impl Baseline {
     /// Returns whether a full survey is due as a scrub, or because the totals are outdated.
-    fn is_expired(&self, census: &Census<'_>) -> bool {
-        let replicas = self
-            .totals
-            .values()
-            .sum::<u64>()
-            .saturating_mul(census.factor as u64);
-        let per_node = replicas / census.roster.members.len().max(1) as u64;
+    fn is_expired(&self, factor: usize, members: usize) -> bool {
+        let replicas = self.totals.values().sum::<u64>().saturating_mul(factor as u64);
+        let per_node = replicas / members.max(1) as u64;
         let interval = Duration::from_millis(per_node.saturating_mul(INTERVAL_PER_CHUNK_MS));
         self.started_at.elapsed() >= interval.min(INTERVAL_MAX) || self.counts.dequeued > replicas / 2
     }
@@ -135,13 +131,14 @@ impl SurveyHistory {
         shares: Option<&Shares>,
     ) -> Option<SurveyCounts> {
         let inventory = census.inventory;
+        let members = census.roster.members.len();
         // A failed survey has dequeued chunks whose tolerance is unknown, and leaves no baseline.
         let mut baseline = self.baseline.take()?;
         if baseline.layout != *layout || baseline.precedes_loss(inventory) {
             return None;
         }
         let is_drained = self.drained_at.get_or_insert_with(Instant::now).elapsed() < DRAIN_INTERVAL;
-        if is_drained && baseline.is_expired(census) {
+        if is_drained && baseline.is_expired(census.factor, members) {
             return None;
         }
         let mut counts = shares::collect(census, shares?.clone(), SurveyScope::Changed)
@@ -155,11 +152,51 @@ impl SurveyHistory {
         if !has_all_reports
             || counts.has_unqueued
             || baseline.precedes_loss(inventory)
-            || baseline.is_expired(census)
+            || baseline.is_expired(census.factor, members)
         {
             return None;
         }
         self.baseline = Some(baseline);
         Some(counts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_survey_is_due_by_age_by_changes_or_after_a_failure_to_queue() {
+        // With three replicas on six nodes, 1,000 chunks are surveyed in full every 25 seconds.
+        for (chunks, age_secs, dequeued, has_unqueued, is_full) in [
+            (1000, 0, 1500, false, false),
+            (1000, 0, 1501, false, true),
+            (1000, 25, 0, false, true),
+            (10_000, 25, 0, false, false),
+            (10_000, 0, 0, true, true),
+            (0, 0, 0, false, true),
+        ] {
+            let layout = Layout {
+                nodes: Default::default(),
+                held: Vec::new(),
+                planned: Vec::new(),
+            };
+            let mut counts = SurveyCounts {
+                dequeued,
+                has_unqueued,
+                ..SurveyCounts::default()
+            };
+            counts.findings.tallies.entry(Subject::Chunks).or_default().total = chunks;
+            let mut history = SurveyHistory::default();
+            history.on_full_survey(Instant::now() - Duration::from_secs(age_secs), layout, &counts);
+            let is_due = history.baseline.is_none_or(|mut baseline| {
+                baseline.extend(&mut counts);
+                baseline.is_expired(3, 6)
+            });
+            assert_eq!(
+                is_due, is_full,
+                "{chunks} chunks, {age_secs} s, {dequeued} changes"
+            );
+        }
     }
 }

@@ -206,6 +206,7 @@ impl DurabilityMonitor {
         let is_complete = survey.result.nodes.is_subset(&inventory.staying())
             && inventory.health_checker.losses_since(earliest_start).is_empty()
             && !findings.has_lost_quorum
+            && !findings.has_pending_slots
             && findings.tallies.values().all(is_idle);
         let due = if is_complete {
             self.idle_due

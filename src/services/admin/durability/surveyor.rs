@@ -21,7 +21,7 @@ use atoll_core::model::health::{Condition, Subject};
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::objects::DiskState;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
-use atoll_objects::erasure_coding::{PackRegion, check_catalog_slots};
+use atoll_objects::erasure_coding::{PackRegion, SlotSurvey};
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
@@ -93,14 +93,16 @@ impl DurabilitySurveyor {
                 conditions.losses.poll_local();
                 let started_at = Instant::now();
                 match Census::run(&self.inventory, &attempts, check.clone(), history).await {
-                    Ok((result, mut reasons)) => {
+                    Ok((mut result, mut reasons)) => {
+                        let slots = Box::pin(SlotSurvey::run(&self.pack_region, &result.nodes)).await?;
+                        result.findings.has_pending_slots = slots.has_pending(&result.nodes, &result.staying);
                         let result = Arc::new(result);
                         self.publish(DatedSurvey {
                             result: Arc::clone(&result),
                             started_at,
                         });
                         if let Some(check) = &check {
-                            reasons.extend(Box::pin(check_catalog_slots(&self.pack_region, check)).await?);
+                            reasons.extend(slots.reason_against(check));
                         }
                         if check
                             .as_ref()
@@ -232,6 +234,7 @@ impl DurabilitySurveyor {
             result.nodes == self.inventory.reachable()
                 && self.inventory.health_checker.losses_since(started_at).is_empty()
                 && result.staying == self.inventory.staying()
+                && !result.findings.has_pending_slots
                 && result
                     .findings
                     .tallies

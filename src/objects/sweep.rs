@@ -116,9 +116,14 @@ impl Sweeper {
         supervisor.spawn_worker(Spec::new("space"), Schedule::every(SPACE_INTERVAL), create);
     }
 
-    /// Sweeps all owners and compacts the segments. Returns whether space was freed.
+    /// Sweeps the owners of local chunks and compacts the segments. Returns whether space was freed.
     async fn free_space(&self, activity: &Activity) -> Result<bool, Failure> {
-        let owners = self.owners().await?;
+        let mut owners = Vec::new();
+        let mut after = None;
+        while let Some(first) = self.chunks.stored().list(after).await?.ids.first() {
+            owners.push(first.owner());
+            after = Some(ChunkId::upper_bound(first.owner()));
+        }
         let mut result = Ok(());
         for (done, owner) in (1..).zip(&owners) {
             let _exclusive = self.running.write().await;

@@ -126,7 +126,8 @@ impl ServiceLayer {
             raft, local_chunks, encryption, packs, pack_region, chunk_replicator);
         let obstacles = Arc::default();
         let departure_survey = component!(DepartureSurvey:
-            node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
+            node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator,
+            inventory, obstacles);
         let surveyors = Arc::default();
         let surveyor = component!(DurabilitySurveyor:
             node.{namespaces, identity, peers, groups},

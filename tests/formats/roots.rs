@@ -49,6 +49,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_cluster::metadata::TenantName>();
     sampler.add::<atoll_cli::internals::RecoverySecrets>();
     sampler.add::<atoll_services::internals::UnshippedRange>();
+    sampler.add::<atoll_services::internals::CheckedPage>();
     sampler.add::<atoll_coordinator::internals::ArbiterCandidate>();
     sampler.add::<atoll_coordinator::internals::BucketNameReservation>();
     sampler.add::<atoll_coordinator::consistency::BucketAccess>();

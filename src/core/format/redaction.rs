@@ -8,6 +8,7 @@
 //! | `erasing:ID:node:NODE` | a node's progress |
 //! | `erasing:ID:placement:PLACEMENT` | a placement's receipt, once it exists |
 //! | `erasing:ID:region:REGION` | a region's progress |
+//! | `erasing:ID:slots:NODE` | the slots of the pack catalog that a node has covered |
 //! | `erased:ID` | the receipt, which replaces all other parts |
 
 use crate::model::ids::Key;
@@ -31,6 +32,7 @@ pub fn key_of(id: ErasureId, part: &ErasurePart) -> Key {
         ErasurePart::Node(node, _) => format!("{PENDING_PREFIX}{id}:node:{node}"),
         ErasurePart::Region(region, _) => format!("{PENDING_PREFIX}{id}:region:{region}"),
         ErasurePart::Placement(placement, _) => format!("{PENDING_PREFIX}{id}:placement:{placement}"),
+        ErasurePart::Slots(node, _) => format!("{PENDING_PREFIX}{id}:slots:{node}"),
         ErasurePart::Receipt(_) => format!("{RECEIPT_PREFIX}{id}"),
     };
     Key::new(&text).expect("IDs and names are short enough for a key")

@@ -38,11 +38,13 @@ impl PeerRequest {
             Self::Barrier(_) => regional("a barrier request"),
             Self::Packs(_) => regional("a pack request"),
             Self::Durability(_) => regional("a durability request"),
-            Self::Departure(DepartureRequest::Chunks(_) | DepartureRequest::Unshipped(..)) => {
-                RpcScope::Region(ScopeRejection::Denied {
-                    action: "inspect another region",
-                })
-            }
+            Self::Departure(
+                DepartureRequest::Chunks(_)
+                | DepartureRequest::Unshipped(..)
+                | DepartureRequest::CheckChunks(..),
+            ) => RpcScope::Region(ScopeRejection::Denied {
+                action: "inspect another region",
+            }),
             Self::Chunks(ChunkRequest::Put(..)) => RpcScope::Region(ScopeRejection::Violation {
                 action: "store object chunks in another region",
             }),

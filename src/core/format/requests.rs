@@ -131,6 +131,9 @@ pub enum DepartureRequest {
     /// Returns the next commits that the node's removed region never shipped. Used only within a
     /// region.
     Unshipped(PartitionId, Option<Dot>),
+    /// Checks that the other voters have the node's chunks that follow the cursor, once the node has
+    /// adopted this epoch. Used only within a region, and requires feature level 3.
+    CheckChunks(Epoch, Option<ChunkId>),
 }
 
 /// A request concerning the chunks stored on the receiving node.

@@ -8,15 +8,13 @@ use std::time::Duration;
 use atoll_core::inject_bug;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{
-    Amount, ChunkId, ChunkOwner, DiskState, Pack, PackChange, PackId, PackState, Reclaimable, Remainder,
-    StorageReport, Tier, TierUsage, UnknownKind, is_low_on_space,
+    Amount, ChunkId, Pack, PackChange, PackState, Reclaimable, StorageReport, Tier, TierUsage, UnknownKind,
+    is_low_on_space,
 };
 use atoll_core::model::services::ownership::Tenure;
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::Clock as _;
-use atoll_runtime::supervision::Failure;
-use tokio::time::Instant;
 
 use crate::erasure_coding::agenda::{Summary, Visit};
 use crate::erasure_coding::catalog_repair::{Entries, check_pack};
@@ -25,13 +23,7 @@ use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::orphans::Orphans;
 use crate::erasure_coding::pack_usage::{self, Inspection, is_live};
 use crate::erasure_coding::region::{PackRegion, RetirementCause, TIMEOUT, unavailable};
-use crate::erasure_coding::survey::{self, SurveyConsistency};
-use crate::erasure_coding::sweeper;
 use crate::erasure_coding::writer::{PackQueue, PackWriter, Queued};
-use crate::sweep::erasure_delay;
-
-/// Time without progress after which an erasure also rewrites the packs of other custodians.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 
 /// Grace period while a node is low on space. Outlasts a copy of the deleted object that has timed
 /// out, but may still commit.
@@ -39,7 +31,7 @@ const URGENT_GRACE: Duration = Duration::from_millis(2 * limits::REQUEST_TIMEOUT
 
 /// The live chunks that leave a pack.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum MovedChunks {
+pub(super) enum MovedChunks {
     All,
     InWrongTier,
 }
@@ -117,20 +109,6 @@ pub(super) fn low_nodes(reports: &[(NodeId, Option<StorageReport>)]) -> BTreeSet
     low.map(|(node, _)| *node).collect()
 }
 
-/// The progress of one erasure on this node.
-#[derive(Clone)]
-pub struct ErasureProgress {
-    /// One of the packed chunks that are kept for a lost manifest.
-    possibly_listed: Option<ChunkId>,
-    /// Packs that may contain erased chunks.
-    packs: BTreeSet<PackId>,
-    /// Whether the catalog must be scanned again, because `packs` was truncated or is outdated.
-    has_more: bool,
-    /// Number of adoptions on this node before `packs` was collected.
-    adopted: u64,
-    advanced_at: Instant,
-}
-
 /// Compacts the packs of which this node is the custodian.
 #[derive(Clone)]
 pub struct Compactor {
@@ -140,7 +118,12 @@ pub struct Compactor {
 
 impl Compactor {
     /// Queues the selected live chunks, and returns their size.
-    fn queue_moves(&self, inspection: &Inspection, selection: MovedChunks, queue: &mut PackQueue) -> u64 {
+    pub(super) fn queue_moves(
+        &self,
+        inspection: &Inspection,
+        selection: MovedChunks,
+        queue: &mut PackQueue,
+    ) -> u64 {
         let region = &self.region;
         let pack = &inspection.pack;
         let mut bytes = 0;
@@ -221,7 +204,7 @@ impl Compactor {
     }
 
     /// Deletes a retired or abandoned pack unless a node depends on it. Returns whether it did.
-    async fn delete(&self, pack: &Pack) -> Result<bool, RequestError> {
+    pub(super) async fn delete(&self, pack: &Pack) -> Result<bool, RequestError> {
         let region = &self.region;
         let reader = &self.writer.reader;
         // Read before the check, so that an index entry that is lost in between is still surveyed.
@@ -436,178 +419,5 @@ impl Compactor {
             }
         }
         Ok(())
-    }
-
-    /// Returns the path of an unreadable object disk of this node, if there is one.
-    #[must_use]
-    pub fn failed_disk(&self) -> Option<String> {
-        let disks = self.region.shards.disks();
-        let failed = disks.into_iter().find(|disk| disk.state == DiskState::Failed);
-        failed.map(|disk| disk.path)
-    }
-
-    /// Indexes the replicas on a disk that has returned, without waiting for the periodic check.
-    pub async fn rescan_disks(&self) -> Result<(), Failure> {
-        super::scrubber::reconcile_chunks(&self.region).await.map(drop)
-    }
-
-    /// Rewrites or deletes the packs that contain unreferenced chunks of `owners`. Nothing remains
-    /// once no such pack from before the first call exists, on this node or in the cold store.
-    ///
-    /// `progress` must start as `None`.
-    pub async fn erase(
-        &self,
-        owners: &BTreeSet<ChunkOwner>,
-        progress: &mut Option<ErasureProgress>,
-    ) -> Result<Remainder, RequestError> {
-        let writer = &self.writer;
-        let region = &self.region;
-        let state = match progress {
-            Some(state) => state,
-            None => progress.insert(self.find_erased(owners).await?),
-        };
-        let adopted = state.adopted;
-        let mut remainder = self.erase_tracked(state).await?;
-        if let Some(id) = state.possibly_listed {
-            let findings = survey::run(region, &[id], SurveyConsistency::Eventual).await?;
-            if findings.iter().any(|finding| finding.may_be_listed) {
-                remainder = remainder.max(Remainder::PossiblyListed);
-            }
-        }
-        if remainder == Remainder::Nothing && state.has_more {
-            // The next call scans the catalog again.
-            *progress = None;
-            return Ok(Remainder::Removable);
-        }
-        if remainder == Remainder::Removable {
-            return Ok(Remainder::Removable);
-        }
-        writer.reader.clear_cache();
-        let swept = Box::pin(sweeper::erase(writer, owners)).await;
-        if region.adoptions() != adopted {
-            // An adopted pack may contain erased chunks.
-            *progress = None;
-            return Ok(Remainder::Removable);
-        }
-        Ok(remainder.max(swept?))
-    }
-
-    async fn erase_tracked(&self, state: &mut ErasureProgress) -> Result<Remainder, RequestError> {
-        let region = &self.region;
-        let is_stalled = state.advanced_at.elapsed() >= TAKEOVER_DELAY;
-        let mut total = Remainder::Nothing;
-        let mut result = Ok(());
-        for id in state.packs.clone() {
-            let listed = region
-                .catalog(move |catalog| catalog.packs_if_complete(&[id]))
-                .await?;
-            let erased = match listed.as_deref() {
-                Some([None]) if !region.slots().is_purging(id)? => Ok(Remainder::Nothing),
-                Some([Some(pack)]) if is_stalled || region.is_custodian(id) => {
-                    Box::pin(self.erase_pack(pack.clone())).await
-                }
-                _ => Ok(Remainder::Removable),
-            };
-            match erased {
-                Ok(Remainder::Nothing) => {
-                    state.packs.remove(&id);
-                    state.advanced_at = Instant::now();
-                }
-                Ok(remainder) => total = total.max(remainder),
-                // One damaged pack must not keep erased data in the remaining packs.
-                Err(error) => result = Err(error),
-            }
-        }
-        // Another erasure can move the chunks while this erasure waits.
-        state.has_more |= total == Remainder::Quarantined;
-        result.map(|()| total)
-    }
-
-    async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RequestError> {
-        let region = &self.region;
-        let mut found = BTreeSet::new();
-        let mut after = None;
-        let adopted = region.adoptions();
-        let mut possibly_listed = None;
-        self.writer.invalidate_queues().await;
-        region.catch_up().await?;
-        while found.len() < limits::PACK_QUEUE_MAX
-            && let Some(packs) = region.next_page(&mut after).await?
-        {
-            for pack in &packs {
-                self.abort_if_abandoned(pack).await?;
-            }
-            for inspection in pack_usage::inspect(&self.region, packs).await? {
-                if !inspection.garbage_owners.is_disjoint(owners) {
-                    found.insert(inspection.pack.id);
-                }
-                let kept = inspection
-                    .possibly_listed
-                    .iter()
-                    .find(|id| owners.contains(&id.owner()));
-                possibly_listed = possibly_listed.or(kept.copied());
-            }
-        }
-        Ok(ErasureProgress {
-            possibly_listed,
-            has_more: found.len() >= limits::PACK_QUEUE_MAX || possibly_listed.is_some(),
-            packs: found,
-            adopted,
-            advanced_at: Instant::now(),
-        })
-    }
-
-    /// Moves the live chunks out of a pack and deletes the pack, unless it has unknown chunks.
-    async fn erase_pack(&self, mut pack: Pack) -> Result<Remainder, RequestError> {
-        let mut queue = self.writer.new_queue().await;
-        for inspection in pack_usage::inspect(&self.region, vec![pack.clone()]).await? {
-            if inspection
-                .garbage_age()
-                .is_some_and(|age| age < erasure_delay(&self.region))
-            {
-                return Ok(Remainder::Removable);
-            }
-            self.queue_moves(&inspection, MovedChunks::All, &mut queue);
-            // The garbage of other owners keeps its grace period, because a backup may need it.
-            let sweeps = &self.region.chunks.sweeps;
-            for (id, extent, demand) in &inspection.chunks {
-                if !is_live(demand) && !sweeps.is_erased(id.owner()) {
-                    let chunk = Queued {
-                        id: *id,
-                        source: Some(pack.id),
-                        len: extent.len,
-                    };
-                    let tier = self.writer.effective_tier(pack.tier);
-                    self.writer.push(&mut queue, tier, chunk);
-                }
-            }
-        }
-        let low = low_nodes(&self.region.reports().await);
-        let reachable = self.region.reachable();
-        let has_all_holders = pack.shards().iter().all(|shard| reachable.contains(&shard.node));
-        if has_all_holders && pack.shards().iter().any(|shard| low.contains(&shard.node)) {
-            let chunks = queue.take_all();
-            Box::pin(self.writer.write_beside(&pack, &chunks, &queue)).await?;
-        }
-        self.writer.flush(&mut queue).await?;
-        if pack.is_active() {
-            let Some(retired) = self.region.retire(&pack, RetirementCause::Unneeded).await? else {
-                return Ok(Remainder::Removable);
-            };
-            pack = retired;
-        }
-        for inspection in pack_usage::inspect(&self.region, vec![pack.clone()]).await? {
-            let garbage: Vec<ChunkId> = inspection.garbage.into_keys().collect();
-            let orphans = Orphans::new(&self.writer, None);
-            if orphans.holds_retired(pack.id, &garbage).await? {
-                return Ok(Remainder::Quarantined);
-            }
-        }
-        let is_deleted = self.delete(&pack).await?;
-        Ok(if is_deleted && !self.region.slots().is_purging(pack.id)? {
-            Remainder::Nothing
-        } else {
-            Remainder::Removable
-        })
     }
 }

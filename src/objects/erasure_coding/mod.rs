@@ -11,7 +11,7 @@
 //! - `hints` routes changes to the nodes that `custody` selects, and `agenda` schedules the resulting
 //!   visits of the packer, the `compaction_worker` and the repairer (decision 0148).
 //! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes
-//!   packs.
+//!   packs. `pack_erasure` does so for an erasure, which `erasure_share` divides among the nodes.
 //! - `repairer` rebuilds and rebalances shards, and `inspector` reports their redundancy.
 //! - `sweeper` runs `shard_sweep` and `cold_sweep`, which find the data that the catalog does not
 //!   list. `orphans` adopts, quarantines or deletes that data.
@@ -38,11 +38,13 @@ mod codec;
 mod compaction_worker;
 mod compactor;
 pub(crate) mod custody;
+mod erasure_share;
 mod evidence;
 mod hints;
 mod inspector;
 mod layout;
 pub(crate) mod orphans;
+mod pack_erasure;
 mod pack_usage;
 mod packer;
 pub(crate) mod reader;
@@ -64,8 +66,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub use self::catalog_share::SlotSurvey;
-pub use self::compactor::{Compactor, ErasureProgress};
+pub use self::compactor::Compactor;
+pub use self::erasure_share::ErasureShare;
 pub use self::inspector::{PackInspector, PackedCopy};
+pub use self::pack_erasure::ErasureProgress;
 pub use self::reader::PackReader;
 pub use self::region::PackRegion;
 pub use self::region::StorageStats;

@@ -87,6 +87,23 @@ pub(super) async fn inspect(region: &PackRegion, packs: Vec<Pack>) -> Result<Vec
     inspect_listed(region, listed).await
 }
 
+/// Like [`inspect`], but omits the packs that have no chunk of `owners`.
+pub(super) async fn inspect_for(
+    region: &PackRegion,
+    packs: Vec<Pack>,
+    owners: &BTreeSet<ChunkOwner>,
+) -> Result<Vec<Inspection>, RequestError> {
+    let mut selected = Vec::new();
+    for pack in packs {
+        let id = pack.id;
+        let chunks = region.catalog(move |catalog| catalog.contents(id)).await?;
+        if chunks.iter().any(|(chunk, _)| owners.contains(&chunk.owner())) {
+            selected.push(pack);
+        }
+    }
+    inspect(region, selected).await
+}
+
 /// Like [`inspect`], given the result of [`contents`] for each pack.
 pub(super) async fn inspect_listed(
     region: &PackRegion,

@@ -85,14 +85,18 @@ pub(crate) async fn look_up_shards(
     read.await
 }
 
-/// Deletes the unlisted data that contains released chunks of `owners` and no unknown chunks.
+/// Deletes the unlisted data that contains released chunks of `owners` and no unknown chunks. Covers
+/// the local shards, and the cold objects in `slots`.
 pub(crate) async fn erase(
     writer: &PackWriter,
     owners: &BTreeSet<ChunkOwner>,
+    slots: SlotSet,
 ) -> Result<Remainder, RequestError> {
     let orphans = Orphans::new(writer, Some(owners));
     ShardSweep::run(&orphans).await?;
-    ColdSweep::run(&orphans, Directories::OfRegion, SlotSet::ALL, &mut None).await?;
+    if !slots.is_empty() {
+        ColdSweep::run(&orphans, Directories::OfRegion, slots, &mut None).await?;
+    }
     // The markers contain the hashes of the erased chunks.
     writer.region.chunks.purge_markers().await.map_err(unavailable)?;
     Ok(orphans.remainder.into_inner())

@@ -69,7 +69,7 @@ pub struct PackWriter {
     pub region: Arc<PackRegion>,
     pub reader: Arc<PackReader>,
     quotas: Arc<Quotas>,
-    entropy: Arc<dyn Entropy>,
+    pub(super) entropy: Arc<dyn Entropy>,
     /// Locked while a pack is written. An erasure increments it to invalidate all queues, which may
     /// contain erased chunks.
     generation: Mutex<u64>,

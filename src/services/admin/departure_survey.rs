@@ -30,7 +30,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::admin::departure_scan::{CheckChunks, check_page};
 use crate::admin::departures::Obstacles;
+use crate::admin::durability::Inventory;
 
 /// Timeout for one query. Draining a partition can take as long as a leader election.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,6 +89,20 @@ pub(super) fn check_applied(
     Ok(())
 }
 
+/// Merges pages that follow the same cursor. The result ends where the first of them ends.
+pub(super) fn merge_pages(pages: Vec<ChunkIdPage>) -> ChunkPage {
+    let next = pages.iter().filter_map(|(_, next)| *next).min();
+    let ids: BTreeSet<ChunkId> = pages
+        .into_iter()
+        .flat_map(|(ids, _)| ids)
+        .filter(|id| next.is_none_or(|next| *id <= next))
+        .collect();
+    let is_truncated = ids.len() > limits::CHUNK_PAGE_MAX;
+    let ids: Vec<ChunkId> = ids.into_iter().take(limits::CHUNK_PAGE_MAX).collect();
+    let next = if is_truncated { ids.last().copied() } else { next };
+    ChunkPage { ids, next }
+}
+
 /// Sends and serves [`DepartureRequest`]s.
 pub struct DepartureSurvey {
     pub identity: NodeIdentity,
@@ -98,6 +114,7 @@ pub struct DepartureSurvey {
     pub raft: Option<RaftHandles>,
     pub writer: Arc<Writer>,
     pub chunk_replicator: Arc<ChunkReplicator>,
+    pub(crate) inventory: Arc<Inventory>,
     pub(crate) obstacles: Arc<Obstacles>,
 }
 
@@ -113,6 +130,9 @@ impl DepartureSurvey {
                 calls::GetObstacle::respond(&Ok(self.obstacles.lock().get(&region).cloned()))
             }
             DepartureRequest::Chunks(after) => calls::ListChunks::respond(&self.list_chunks(after).await),
+            DepartureRequest::CheckChunks(epoch, after) => {
+                CheckChunks::respond(&Box::pin(check_page(self, epoch, after)).await)
+            }
             DepartureRequest::Unshipped(partition, after) => {
                 ReadUnshipped::respond(&self.read_unshipped(partition, after).await)
             }
@@ -177,7 +197,7 @@ impl DepartureSurvey {
             .any(|has_adopted| has_adopted)
     }
 
-    fn check_epoch(&self, epoch: Epoch) -> Result<(), RequestError> {
+    pub(super) fn check_epoch(&self, epoch: Epoch) -> Result<(), RequestError> {
         if self.peers.list().epoch() >= epoch {
             return Ok(());
         }
@@ -222,17 +242,7 @@ impl DepartureSurvey {
         let responses = queries.try_all().await?;
         let mut pages: Vec<ChunkIdPage> = responses.into_iter().map(|(_, page)| page).collect();
         pages.push(self.list_chunks(after).await?);
-        // The merged page ends where the first node's page ends.
-        let next = pages.iter().filter_map(|(_, next)| *next).min();
-        let ids: BTreeSet<ChunkId> = pages
-            .into_iter()
-            .flat_map(|(ids, _)| ids)
-            .filter(|id| next.is_none_or(|next| *id <= next))
-            .collect();
-        let is_truncated = ids.len() > limits::CHUNK_PAGE_MAX;
-        let ids: Vec<ChunkId> = ids.into_iter().take(limits::CHUNK_PAGE_MAX).collect();
-        let next = if is_truncated { ids.last().copied() } else { next };
-        Ok(ChunkPage { ids, next })
+        Ok(merge_pages(pages))
     }
 
     async fn list_chunks(&self, after: Option<ChunkId>) -> Result<ChunkIdPage, RequestError> {
@@ -265,15 +275,19 @@ impl DepartureSurvey {
         Ok(behind)
     }
 
+    /// Returns whether the departure leaves a single copy in `region`, which no scrub could repair.
+    pub(super) fn keeps_last_copy(&self, region: RegionId) -> bool {
+        self.peers.local_state() == Some(MemberState::Leaving)
+            && self.peers.voters().len() == 1
+            && self.peers.connections(&region).len() == 1
+    }
+
     /// Returns the chunks of which `region` has no copy, or only the first of several copies.
-    async fn missing_in(&self, region: RegionId, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+    pub(super) async fn missing_in(&self, region: RegionId, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         let mut copies = BTreeMap::<ChunkId, usize>::new();
         let mut wanted = BTreeSet::new();
         let connections = self.peers.connections(&region);
-        // The departure leaves a single copy, which no scrub could repair afterward.
-        let is_last_copy = self.peers.local_state() == Some(MemberState::Leaving)
-            && self.peers.voters().len() == 1
-            && connections.len() == 1;
+        let is_last_copy = self.keeps_last_copy(region);
         for connection in connections {
             if chunks.is_empty() {
                 break;
@@ -499,6 +513,15 @@ impl DepartureSurvey {
     }
 
     async fn call_node<T>(&self, node: NodeId, rpc: EncodedRpc<RpcResult<T>>) -> RpcResult<T> {
+        self.call_within(node, rpc, QUERY_TIMEOUT).await
+    }
+
+    pub(super) async fn call_within<T>(
+        &self,
+        node: NodeId,
+        rpc: EncodedRpc<RpcResult<T>>,
+        limit: Duration,
+    ) -> RpcResult<T> {
         let raft = self
             .raft
             .as_ref()
@@ -507,7 +530,7 @@ impl DepartureSurvey {
             .client
             .connection(node)
             .map_err(|error| RequestError::unavailable(error.reason))?;
-        query::call(connection.as_ref(), rpc, QUERY_TIMEOUT).await?
+        query::call(connection.as_ref(), rpc, limit).await?
     }
 }
 

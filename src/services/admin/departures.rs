@@ -20,7 +20,6 @@ use atoll_core::model::cluster::{
     Epoch, FinalChanges, MemberState, NodeAddress, RegionList, RegionListError, RegionVectors,
 };
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor};
@@ -29,6 +28,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use crate::admin::departure_scan::ChunkScan;
 use crate::admin::departure_survey::{DepartureSurvey, check_applied};
 use crate::admin::durability::DurabilitySurveyor;
 use crate::jobs::{LeaderWorker, OnLeader};
@@ -428,20 +428,6 @@ fn suspension_notice(region: RegionId) -> String {
     format!("{region} is suspended: its changes are rejected until it reconnects or is evicted")
 }
 
-/// Position of the check that other regions have this region's chunks.
-#[derive(Default)]
-struct ChunkScan {
-    /// Epoch in which the scan started.
-    epoch: Option<Epoch>,
-    /// Exclusive cursor of the next page.
-    after: Option<ChunkId>,
-    /// Chunks of the current page that another region is missing. Chunks that arrive later are not
-    /// added, so writes in other regions cannot prolong the wait.
-    pending: Vec<ChunkId>,
-    is_last_page: bool,
-    checked: u64,
-}
-
 struct DepartureWorker {
     departures: Arc<Departures>,
     changes: Subscription,
@@ -556,34 +542,6 @@ impl DepartureWorker {
     async fn wait_for_chunks(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RequestError> {
         inject_bug!(LeaveWithoutChunks, return Ok(()));
         let survey = &self.departures.departure_survey;
-        let scan = &mut self.chunks;
-        if scan.epoch != Some(list.epoch()) {
-            *scan = ChunkScan {
-                epoch: Some(list.epoch()),
-                ..ChunkScan::default()
-            };
-        }
-        loop {
-            activity.set_progress(scan.checked, None);
-            if let Some((region, missing)) = survey.retain_unshipped(list, &mut scan.pending).await? {
-                return Err(RequestError::unavailable(format!(
-                    "{region} has yet to fetch at least {missing} object chunks ({} checked)",
-                    scan.checked
-                )));
-            }
-            if scan.is_last_page {
-                return Ok(());
-            }
-            let page = survey.stored_chunks(scan.after).await?;
-            scan.checked += page.ids.len() as u64;
-            scan.after = page.next;
-            scan.is_last_page = page.next.is_none();
-            scan.pending = page.ids;
-            let progress = format!(
-                "checking that other regions have all object chunks ({} checked)",
-                scan.checked
-            );
-            survey.obstacles.lock().insert(survey.identity.region, progress);
-        }
+        self.chunks.run(survey, list, activity).await
     }
 }

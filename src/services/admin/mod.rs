@@ -3,6 +3,7 @@
 mod bandwidth;
 mod bucket_deletions;
 mod configuration;
+pub(crate) mod departure_scan;
 pub(crate) mod departure_survey;
 mod departures;
 pub(crate) mod dropped_data;

@@ -6,7 +6,8 @@
 //!
 //! - `jobs` records the region's cutoff and its completion.
 //! - `deleter` deletes the values in the partitions that this node leads.
-//! - `purger` removes the deleted values from this node's logs, chunks and files.
+//! - `purger` removes the deleted values from this node's logs, chunks and files, and `round`
+//!   tracks its progress.
 //! - `copies` records that the former members of a placement have deleted their copies.
 //! - `repeater` repeats the erasures that a restored disk snapshot has undone.
 //!
@@ -19,6 +20,7 @@ mod jobs;
 mod purger;
 mod records;
 mod repeater;
+mod round;
 
 use std::sync::Arc;
 use std::time::Duration;

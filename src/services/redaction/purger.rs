@@ -5,7 +5,6 @@
 //! the region has been cleared, so nothing can bring the values back after the compaction.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use atoll_core::format::keys::{ConflictLogKey, KeyRange, RowKey};
 use atoll_core::inject_bug;
 use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{LogIndex, Namespace, PartitionId};
-use atoll_core::model::objects::{ChunkId, ChunkOwner, Remainder, Uptime};
+use atoll_core::model::objects::{ChunkOwner, Remainder};
 use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::records::RowId;
 use atoll_core::model::records::rows::Row;
@@ -26,7 +25,7 @@ use atoll_core::model::services::{
     PendingErasure, Stage,
 };
 use atoll_objects::Sweeper;
-use atoll_objects::erasure_coding::{Compactor, ErasureProgress};
+use atoll_objects::erasure_coding::{Compactor, ErasureShare};
 use atoll_replication::maintenance::{
     ERASURE_DELAY_MS_MAX, REGISTRATION_TIME, RETENTION_DURING_ERASURE, Readers, RedactionSelection, Redactor,
 };
@@ -39,12 +38,13 @@ use atoll_storage::partition::{
     discard_staged_snapshot, erasable_conflicts, erasable_outcomes, has_logged, has_raft_entries, has_staged,
     read_position,
 };
-use atoll_storage::{Database, NodeChunks};
+use atoll_storage::{CatalogSlots, Database, NodeChunks};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::redaction::records::ErasureRecords;
 use crate::redaction::repeater::markers;
+use crate::redaction::round::{Blocker, Round};
 
 /// Maximum wait for a replica to catch up with its leader, which shows that its staged snapshot was
 /// abandoned.
@@ -53,77 +53,11 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits compactions to a quarter of the time, because any tenant's admin can request them.
 const COMPACTION_THROTTLE: Throttle = Throttle::new(3);
 
-/// Maximum interval between checks of the unknown data that an erasure is waiting for.
-const RECHECK_INTERVAL_MAX: Duration = Duration::from_secs(300);
-
 /// Time for which an erasure redacts the logs before it yields to the other erasures.
 const REDACTION_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The status of a node whose logs still have erased values.
 const LOG_BLOCKER: &str = "waiting for all regions and consumers to acknowledge the replication log";
-
-/// Returns the status of a node that has to keep `remainder`.
-fn waiting_detail(remainder: &Remainder) -> String {
-    let advice = match remainder {
-        Remainder::Foreign(directory) => format!(
-            "delete the directory {directory} in the cold store once `atoll verify` succeeds and no \
-             other cluster needs it"
-        ),
-        Remainder::Unconfirmed => {
-            "unless this cluster is a clone, run `atoll storage claim --force` in this region".to_owned()
-        }
-        Remainder::PossiblyListed => "an object is missing its chunk list, so restore or delete the objects \
-             that `atoll verify` lists"
-            .to_owned(),
-        _ => "wait for up to a week, or run `atoll storage delete-quarantined --force` in this region if no \
-              recovery is in progress"
-            .to_owned(),
-    };
-    NodeProgress::quarantine_detail(&advice)
-}
-
-/// `None` if a step is finished, or else a description of the condition that it is waiting for.
-type Blocker = Option<String>;
-
-/// The in-memory progress of one round. A restart repeats the round.
-#[derive(Clone, Default)]
-struct Round {
-    /// Whether the conflict log has been cleaned while the deletes were outstanding.
-    has_hidden_conflicts: bool,
-    /// Time at which this node had applied the deletes.
-    deleted_at: Option<Instant>,
-    /// The entries of each log that may still have erased values.
-    unredacted: BTreeMap<PartitionId, Range<LogIndex>>,
-    /// Each partition's Raft index at a time when its rows had no erased values.
-    raft_indexes: Option<BTreeMap<PartitionId, RaftIndex>>,
-    is_cleared: bool,
-    /// Unreferenced chunks that have not been removed yet.
-    chunks: Option<BTreeSet<ChunkId>>,
-    packs: Option<ErasureProgress>,
-    /// Keeps the chunk owners registered as erased, except while the erasure waits.
-    owners: Option<Arc<BTreeSet<ChunkOwner>>>,
-    /// The object data that the latest attempt left.
-    remainder: Remainder,
-    /// Path of an object disk that the latest attempt could not read.
-    failed_disk: Option<String>,
-    /// Whether the files have been compacted, although unknown data remains.
-    is_compacted: bool,
-    /// The next check of the unknown data. Purging the quarantine makes the check due.
-    recheck_at: Uptime,
-    recheck_interval: Duration,
-}
-
-impl Round {
-    /// Returns the reason why erased object data may remain after the latest attempt.
-    fn blocker(&self) -> Blocker {
-        if let Some(path) = &self.failed_disk {
-            return Some(format!(
-                "waiting for the failed disk {path}: mount it again, or replace and destroy it"
-            ));
-        }
-        (self.remainder != Remainder::Nothing).then(|| waiting_detail(&self.remainder))
-    }
-}
 
 /// Purges deleted values from one node.
 pub(crate) struct ErasurePurger {
@@ -152,6 +86,10 @@ impl ErasurePurger {
 
     /// Advances an erasure as far as possible. Returns `true` if the files must be compacted.
     async fn advance(&self, erasure: &PendingErasure, round: &mut Round) -> Result<bool, Failure> {
+        let stage = erasure.stage(self.identity.node);
+        if stage == Stage::Compacted {
+            return Box::pin(self.assist(erasure, round)).await.map(|()| false);
+        }
         let Some(barriers) = erasure.barriers() else {
             // An unreachable region can delay the barriers for days.
             if !round.has_hidden_conflicts {
@@ -160,7 +98,6 @@ impl ErasurePurger {
             }
             return Ok(false);
         };
-        let stage = erasure.stage(self.identity.node);
         if stage == Stage::Cleared && !erasure.have_reached(&self.records.nodes(), Stage::Cleared) {
             // This node may now lead a partition that it did not store before. Its followers wait for it.
             Box::pin(self.clear_logs(&erasure.job, &barriers, round)).await?;
@@ -181,7 +118,7 @@ impl ErasurePurger {
             self.report(erasure, Stage::Cleared, "clearing the logs").await?;
             return Ok(false);
         }
-        if let Some(blocker) = Box::pin(self.remove_chunks(&owners, round)).await? {
+        if let Some(blocker) = Box::pin(self.remove_chunks(erasure, &owners, round)).await? {
             self.report(erasure, stage, &blocker).await?;
             return Ok(false);
         }
@@ -189,9 +126,7 @@ impl ErasurePurger {
             self.report(erasure, stage, "compacting the files").await?;
             return Ok(true);
         };
-        round.owners = None;
-        round.recheck_interval = RECHECK_INTERVAL_MAX.min(round.recheck_interval + super::POLL_INTERVAL);
-        round.recheck_at = started.plus(round.recheck_interval);
+        round.postpone(started);
         self.report(erasure, stage, &blocker).await?;
         Ok(false)
     }
@@ -199,6 +134,7 @@ impl ErasurePurger {
     /// Removes the released chunks of `owners`, and records in `round` which data remains.
     async fn remove_chunks(
         &self,
+        erasure: &PendingErasure,
         owners: &Arc<BTreeSet<ChunkOwner>>,
         round: &mut Round,
     ) -> Result<Blocker, Failure> {
@@ -219,7 +155,16 @@ impl ErasurePurger {
                 "removing unreferenced chunks that are no longer in use".to_owned(),
             ));
         }
-        let packs = Box::pin(self.compactor.erase(owners, &mut round.packs)).await?;
+        let mut packs = if CatalogSlots(self.store()).is_sharded()? {
+            round.packs = None;
+            Box::pin(self.erase_share(erasure, owners, round)).await?
+        } else {
+            round.share = None;
+            Box::pin(self.compactor.erase(owners, &mut round.packs)).await?
+        };
+        if let Some(share) = round.share.as_ref().filter(|_| packs != Remainder::Removable) {
+            packs = packs.max(Box::pin(share.finish(&self.compactor, owners)).await?);
+        }
         if packs == Remainder::Removable {
             return Ok(Some(
                 "rewriting the packs that contain unreferenced chunks".to_owned(),
@@ -227,6 +172,47 @@ impl ErasurePurger {
         }
         round.remainder = replicas.max(packs);
         Ok(None)
+    }
+
+    /// Advances and reports this node's share of the packs. Returns the data that remains in all shares.
+    async fn erase_share(
+        &self,
+        erasure: &PendingErasure,
+        owners: &BTreeSet<ChunkOwner>,
+        round: &mut Round,
+    ) -> Result<Remainder, Failure> {
+        let node = self.identity.node;
+        let share = match &mut round.share {
+            Some(share) => share,
+            absent @ None => absent.insert(ErasureShare::start(&self.compactor).await),
+        };
+        let reports = erasure.slot_reports(&self.records.nodes());
+        let remainder = share.advance(&self.compactor, owners, &reports).await;
+        if erasure.slots.get(&node) != Some(share.report()) {
+            let parts = [ErasurePart::Slots(node, share.report().clone())];
+            self.records.write(erasure.id, &parts).await?;
+        }
+        Ok(remainder?)
+    }
+
+    /// Scans this node's share again if another node needs a new pass after this node has finished.
+    async fn assist(&self, erasure: &PendingErasure, round: &mut Round) -> Result<(), Failure> {
+        let nodes = self.records.nodes();
+        let started = self.chunks.quarantine.now();
+        if !CatalogSlots(self.store()).is_sharded()?
+            || erasure.have_reached(&nodes, Stage::Compacted)
+            || erasure.slot_reports(&nodes).remainder() == Remainder::Nothing
+        {
+            *round = Round::default();
+        } else if started >= round.recheck_at {
+            let owners = Arc::new(self.chunk_owners(&erasure.job.scope).await?);
+            self.chunks.sweeps.add_erased(&owners);
+            round.owners = Some(Arc::clone(&owners));
+            if Box::pin(self.erase_share(erasure, &owners, round)).await? != Remainder::Removable {
+                round.postpone(started);
+            }
+        }
+        Ok(())
     }
 
     /// Removes the erased values from everything that the store can still read.
@@ -550,20 +536,16 @@ impl Worker for PurgeWorker {
         for erasure in &pending.erasures {
             let stage = erasure.stage(purger.identity.node);
             let key = (erasure.id, stage);
-            if stage == Stage::Compacted {
-                continue;
-            }
             let mut round = rounds.remove(&key).unwrap_or_default();
             match Box::pin(purger.advance(erasure, &mut round)).await {
-                Ok(is_ready) => {
-                    ready.extend(is_ready.then_some(erasure));
-                    self.rounds.insert(key, round);
-                }
+                Ok(is_ready) => ready.extend(is_ready.then_some(erasure)),
                 Err(failure) => {
+                    round.restart();
                     purger.report_failure(erasure, &failure).await;
                     result = Err(failure);
                 }
             }
+            self.rounds.insert(key, round);
         }
         let started = Instant::now();
         if ready.is_empty() || started < self.next_compaction {
@@ -581,7 +563,7 @@ impl Worker for PurgeWorker {
         self.next_compaction = Instant::now() + self.pause;
         if let Err(failure) = compacted {
             // Repeat the rounds, because reopening the store may have undone their deferred writes.
-            self.rounds.clear();
+            self.rounds.values_mut().for_each(Round::restart);
             for erasure in ready {
                 purger.report_failure(erasure, &failure).await;
             }

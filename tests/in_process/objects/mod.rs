@@ -4,6 +4,7 @@ mod basics;
 mod buckets;
 mod catalog_sharding;
 mod default_scheme;
+mod divided_scans;
 mod durability;
 mod exposure;
 mod missing_objects;

@@ -113,7 +113,7 @@ impl ChunkRelease {
 }
 
 /// The object data that an erasure has yet to remove. Later variants take precedence in a report.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Remainder {
     #[default]
     Nothing,

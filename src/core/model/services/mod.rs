@@ -6,7 +6,7 @@
 //! - `delivery`: ordering, retries and the circuit breaker of a sink (decision 0075).
 //! - `backup`, `backup_state`, `restore`: the contents of a backup, and restores (decision 0074).
 //! - `ownership`: whether this cluster owns an external target (decision 0098).
-//! - `redaction`: the replicated state of an erasure (decision 0071).
+//! - `redaction`, `slot_reports`: the replicated state of an erasure (decision 0071).
 
 pub mod backup;
 mod backup_state;
@@ -15,6 +15,7 @@ mod feed;
 pub mod ownership;
 mod redaction;
 pub mod restore;
+mod slot_reports;
 
 pub use backup_state::{BackupState, Checkpoint, Damage};
 pub use delivery::{DeliveryQueue, FailureKind};
@@ -23,3 +24,4 @@ pub use redaction::{
     Deletion, ErasureId, ErasureIdError, ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors,
     NodeProgress, PendingErasure, Receipt, RegionErasureState, RegionProgress, RegionStatus, Stage,
 };
+pub use slot_reports::{SlotReport, SlotReports};

@@ -22,6 +22,7 @@ use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, PartitionId, Reg
 use crate::model::partitions::partition_of;
 use crate::model::records::RecordId;
 use crate::model::security::Grant;
+use crate::model::services::{SlotReport, SlotReports};
 use crate::model::time::WallTime;
 
 /// Identifies an erasure. IDs sort by the time of the request.
@@ -206,6 +207,8 @@ pub enum ErasurePart {
     Receipt(Receipt),
     /// A placement that must repeat the erasure. The placement later adds its receipt.
     Placement(PlacementId, Option<Receipt>),
+    /// Exists only for a sharded pack catalog, which requires feature level 3.
+    Slots(NodeId, SlotReport),
 }
 
 /// The state of an erasure in one region.
@@ -241,6 +244,7 @@ pub struct PendingErasure {
     /// Completed deletes, by the partition leader that wrote them.
     pub deletions: BTreeMap<NodeId, BTreeMap<PartitionId, Deletion>>,
     pub nodes: BTreeMap<NodeId, NodeProgress>,
+    pub slots: BTreeMap<NodeId, SlotReport>,
     pub regions: BTreeMap<RegionId, RegionProgress>,
     pub placements: BTreeMap<PlacementId, Option<Receipt>>,
     /// The result of [`ErasureScope::partitions`].
@@ -257,6 +261,7 @@ impl PendingErasure {
             cutoffs: BTreeMap::new(),
             deletions: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            slots: BTreeMap::new(),
             regions: BTreeMap::new(),
             placements: BTreeMap::new(),
         }
@@ -279,6 +284,9 @@ impl PendingErasure {
             }
             ErasurePart::Placement(id, receipt) => {
                 self.placements.insert(id, receipt);
+            }
+            ErasurePart::Slots(node, report) => {
+                self.slots.insert(node, report);
             }
             ErasurePart::Job(_) | ErasurePart::Receipt(_) => {}
         }
@@ -399,6 +407,15 @@ impl PendingErasure {
     #[must_use]
     pub fn have_reached(&self, nodes: &BTreeSet<NodeId>, stage: Stage) -> bool {
         !nodes.is_empty() && nodes.iter().all(|node| self.stage(*node) >= stage)
+    }
+
+    /// Returns the reports of `nodes`. A node that finished before the catalog was sharded needs none.
+    #[must_use]
+    pub fn slot_reports(&self, nodes: &BTreeSet<NodeId>) -> SlotReports {
+        let reports = nodes.iter().map(|node| (*node, self.slots.get(node).cloned()));
+        let needed =
+            reports.filter(|(node, report)| report.is_some() || self.stage(*node) < Stage::Compacted);
+        SlotReports(needed.collect())
     }
 
     /// Returns the receipt if all of `members` have completed the erasure.

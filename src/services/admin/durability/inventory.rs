@@ -106,7 +106,7 @@ impl Inventory {
         self.chunks.queues.push(ChunkQueue::Census, &ids).await
     }
 
-    pub(super) async fn read<T: Send + 'static>(
+    pub(crate) async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> RpcResult<T> {
@@ -139,7 +139,7 @@ impl Inventory {
         }
     }
 
-    async fn local_partitions(&self) -> HeldPartitions {
+    pub(crate) async fn local_partitions(&self) -> HeldPartitions {
         let ids: Vec<PartitionId> = self
             .identity
             .partitions

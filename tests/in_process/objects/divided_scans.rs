@@ -1,0 +1,219 @@
+//! Tests of erasures and departures in a region whose pack catalog is sharded.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use atoll_cluster::tables::iam::PENDING_ERASURES;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::objects::{PackId, SlotSet, weighted_score};
+use atoll_core::model::services::ErasurePart;
+use atoll_node::NodePorts;
+use atoll_runtime::env::ColdTier;
+use atoll_storage::{CatalogSlots, MemoryCold};
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::harness::objects::content;
+use crate::harness::{ClusterNode, TestCluster, check, until, wait_until};
+use crate::objects::packs::put;
+
+const OBJECT_BYTES: usize = 20_000;
+const CLASSES: [&str; 2] = ["STANDARD", "GLACIER_IR"];
+const STORAGE: &str = "[storage]\npack_after_ms = 200\npack_interval_ms = 500\nrepair_after_ms = 500\n\
+                       unsharded_catalog_rows = 10";
+
+fn keys(prefix: &str, class: &str) -> Vec<String> {
+    (0..6)
+        .map(|number| format!("{prefix}/{class}/{number}"))
+        .collect()
+}
+
+async fn upload(node: &ClusterNode, class: &str) {
+    for key in [keys("erased", class), keys("kept", class)].concat() {
+        put(node, &key, class, &content(&key, OBJECT_BYTES)).await;
+    }
+}
+
+async fn assert_kept(node: &ClusterNode, class: &str) {
+    for key in keys("kept", class) {
+        let version = node.find_object(&key).await.unwrap();
+        let bytes = node.read_object(&key, &version, 0..OBJECT_BYTES).await.unwrap();
+        assert!(bytes == content(&key, OBJECT_BYTES));
+    }
+}
+
+fn slots(node: &ClusterNode) -> CatalogSlots<'_> {
+    CatalogSlots(&*node.disk.store)
+}
+
+/// Waits until all chunks are packed, and all rows of the catalog are in slots.
+async fn settle(nodes: &[ClusterNode]) {
+    let is_settled =
+        |node: &ClusterNode| node.disk.chunks.ids().is_empty() && slots(node).buffered_rows(1).unwrap() == 0;
+    until(async || nodes.iter().all(is_settled)).await;
+    assert!(slots(&nodes[0]).is_sharded().unwrap());
+}
+
+/// Returns the slots that each node has covered for the pending erasure.
+fn covered(node: &ClusterNode) -> BTreeMap<NodeId, SlotSet> {
+    let parts = PENDING_ERASURES.all(&*node.disk.store).unwrap();
+    let reports = parts.into_iter().filter_map(|(_, part)| match part {
+        ErasurePart::Slots(node, report) if !report.covered.is_empty() => Some((node, report.covered)),
+        _ => None,
+    });
+    reports.collect()
+}
+
+/// Returns the slot of each cold object that has erased data.
+fn erased_cold_slots(cold: &MemoryCold) -> Vec<u8> {
+    let needles: Vec<Bytes> = keys("erased", "GLACIER_IR")
+        .iter()
+        .map(|key| content(key, 32))
+        .collect();
+    let mut objects = cold.objects().clone();
+    objects.retain(|_, object| {
+        needles
+            .iter()
+            .any(|needle| object.windows(32).any(|window| window == &needle[..]))
+    });
+    let names = objects.keys().map(|path| path.rsplit('/').next().unwrap());
+    names.map(|name| PackId::parse(name).unwrap().bucket()).collect()
+}
+
+fn has_erased_data(node: &ClusterNode) -> bool {
+    let erased = CLASSES.map(|class| keys("erased", class)).concat();
+    erased.iter().any(|key| node.disk.contains(&content(key, 32)))
+}
+
+/// Returns the node that scans a slot while all of its owners are reachable.
+fn scanner(node: &ClusterNode, slot: u8) -> NodeId {
+    let score = |owner: &NodeId| weighted_score(u64::from(slot) << 56, owner.as_str().as_bytes(), 1);
+    let owners = slots(node).owners(slot).unwrap().into_iter();
+    owners.max_by(|a, b| score(a).total_cmp(&score(b))).unwrap()
+}
+
+async fn wait_for_text(node: &ClusterNode, request: &str, text: &str) {
+    wait_until(text, async || {
+        let status = node.request_ok(request, "").await.json().to_string();
+        check(status.contains(text), status)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "restarts a node of a five-node region twice"]
+async fn erasure_covers_a_slot_that_moves_after_the_other_nodes_have_scanned() {
+    let cold = Arc::<MemoryCold>::default();
+    let next_store = Arc::new(Mutex::new(Arc::clone(&cold)));
+    let store = Arc::clone(&next_store);
+    let builder = TestCluster::builder()
+        .region("us", 5)
+        .partitions(1)
+        .tables(STORAGE);
+    let builder = builder.ports(move |_, ports| NodePorts {
+        cold: Some(ColdTier::new(Arc::<MemoryCold>::clone(&store.lock()))),
+        ..ports
+    });
+    let mut cluster = builder.start_with_bucket().await;
+    for class in CLASSES {
+        upload(&cluster[0], class).await;
+    }
+    settle(cluster.nodes()).await;
+    assert!(cluster.nodes().iter().any(has_erased_data));
+
+    // Without the cold store, one node cannot finish its share.
+    let slot = erased_cold_slots(&cold)[0];
+    let stuck = scanner(&cluster[0], slot);
+    let is_owner = |node: &ClusterNode| slots(node).owners(slot).unwrap().contains(&stuck);
+    *next_store.lock() = Arc::default();
+    next_store.lock().mark_unreachable();
+    cluster.stop_node(stuck.as_str()).await;
+    until(async || !cluster.nodes().iter().any(is_owner)).await;
+    cluster.start_nodes(&[stuck.as_str()]).await;
+    until(async || {
+        let mut nodes = cluster.nodes().iter();
+        nodes.all(|node| {
+            is_owner(node)
+                && slots(node)
+                    .all_owners()
+                    .unwrap()
+                    .iter()
+                    .all(|owners| owners.len() == 4)
+        })
+    })
+    .await;
+    let request = "POST /v1/cluster/erasures?namespace=photos&prefix=erased/";
+    let started = cluster[0].request_ok(request, "").await.json();
+    let status = format!("GET /v1/cluster/erasures/{}", started["id"].as_str().unwrap());
+    until(async || covered(&cluster[0]).len() == 4).await;
+    for share in covered(&cluster[0]).into_values() {
+        assert!(
+            share.slots().count() < 256 / 3 && !share.contains(slot),
+            "{share:?}"
+        );
+    }
+    assert!(erased_cold_slots(&cold).contains(&slot));
+
+    cluster.stop_node(stuck.as_str()).await;
+    until(async || !cluster.nodes().iter().any(is_owner)).await;
+    wait_until("the other nodes have finished", async || {
+        let status = cluster[0].request_ok(&status, "").await.json();
+        let text = status.to_string();
+        let is_awaited = |node: &ClusterNode| text.contains(&format!("node {}:", node.id));
+        assert_ne!(status["state"], "complete");
+        check(!cluster.nodes().iter().any(is_awaited), status)
+    })
+    .await;
+    assert!(erased_cold_slots(&cold).is_empty());
+    assert!(!cluster.nodes().iter().any(has_erased_data));
+
+    // The restart needs a new pass, in which the finished nodes take part.
+    *next_store.lock() = Arc::clone(&cold);
+    cluster.start_nodes(&[stuck.as_str()]).await;
+    wait_for_text(&cluster[0], &status, r#""state":"complete""#).await;
+    assert!(!cluster.nodes().iter().any(has_erased_data));
+    for class in CLASSES {
+        assert_kept(&cluster[0], class).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "decommissions a five-node region"]
+async fn departure_waits_for_packed_chunks_while_slots_move() {
+    let builder = TestCluster::builder()
+        .region("ap", 1)
+        .region("eu", 1)
+        .region("us", 5);
+    let mut cluster = builder.partitions(2).tables(STORAGE).start_with_bucket().await;
+    cluster.disk("eu-1").chunks.mark_full();
+    upload(cluster.node("us-1"), "STANDARD").await;
+    settle(cluster.nodes_of("us")).await;
+    let status = "GET /v1/cluster/regions/us";
+    cluster[0]
+        .write("POST /v1/cluster/regions/us/decommission", "")
+        .await;
+    wait_for_text(&cluster[0], status, "eu has yet to fetch").await;
+    // Each node checks only the chunks of its partitions.
+    let mut checked = 0;
+    for key in [keys("erased", "STANDARD"), keys("kept", "STANDARD")].concat() {
+        let partition = cluster[0].partition_of("photos", &key);
+        checked += cluster
+            .nodes_of("us")
+            .iter()
+            .filter(|node| node.holds(partition))
+            .count();
+    }
+    wait_for_text(&cluster[0], status, &format!("({checked} checked)")).await;
+
+    let stopped = cluster.node("us-5").id;
+    cluster.stop_node("us-5").await;
+    until(async || slots(cluster.node("us-1")).owned_by(stopped).unwrap().is_empty()).await;
+    wait_for_text(&cluster[0], status, "eu has yet to fetch").await;
+
+    cluster.disk("eu-1").chunks.clear_full();
+    wait_for_text(&cluster[0], status, r#""state":"removed""#).await;
+    assert_eq!(cluster.disk("eu-1").chunks.ids().len(), 12);
+    assert_kept(cluster.node("eu-1"), "STANDARD").await;
+    cluster.stop().await;
+}

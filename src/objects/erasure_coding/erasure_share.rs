@@ -152,9 +152,32 @@ fn has_outdated_copy(slots: CatalogSlots<'_>, owned: SlotSet) -> Result<bool, Re
     let state = slots.state()?.unwrap_or_default();
     let mut deletions = WriteSet::new();
     for slot in 0..=u8::MAX {
-        if !owned.contains(slot) || (state.used.contains(slot) && slots.copy(&state, slot)?.is_none()) {
+        if !owned.contains(slot) || slots.copy(&state, slot)?.is_none() {
             slots.drop_copy(slot, &mut deletions)?;
         }
     }
     Ok(!deletions.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::format::keys::packs as keys;
+    use atoll_runtime::env::store::{Durability, Family, Store as _};
+    use atoll_storage::MemoryStore;
+
+    use super::*;
+
+    #[test]
+    fn rows_that_remain_in_an_emptied_slot_delay_an_erasure() {
+        let store = MemoryStore::new();
+        assert!(!has_outdated_copy(CatalogSlots(&store), SlotSet::ALL).unwrap());
+        let mut set = WriteSet::new();
+        set.put(
+            Family::Packs,
+            &keys::in_slot(7, &keys::sharded_range().from),
+            b"row",
+        );
+        store.write(&[set], Durability::Synced).unwrap();
+        assert!(has_outdated_copy(CatalogSlots(&store), SlotSet::ALL).unwrap());
+    }
 }

@@ -272,7 +272,7 @@ impl Packer {
             queue.retain(|_| false);
             return Err(RequestError::unavailable(
                 "packing is paused until the buffered rows of the pack catalog have moved to their \
-                 slots: start or replace the nodes that are down",
+                 slots: if any nodes are down, start or replace them",
             ));
         }
         self.writer.flush(queue).await

@@ -141,6 +141,7 @@ impl RecoverySurveyor {
     fn next_queries(&self, pending: &mut BTreeMap<GroupId, Pending>) -> BTreeMap<NodeId, BTreeSet<GroupId>> {
         let now = self.consensus.now();
         let all: BTreeSet<NodeId> = self.nodes.ids().collect();
+        // The table omits this node.
         let allows_partial = all.len() >= FULL_SURVEY_NODES_MAX && !self.forces_new_incarnation;
         let mut queries = BTreeMap::<NodeId, BTreeSet<GroupId>>::new();
         for (id, group) in pending {

@@ -74,9 +74,15 @@ impl RetentionPlanner {
         Ok((!expired.is_empty()).then_some(Maintenance::PurgeOutcomes(expired)))
     }
 
-    fn plan_truncation(&self, partition: PartitionId, pass: u32, positions: Positions) -> Plan {
+    /// `total_bytes` is the size of all logs at the start of the pass.
+    fn plan_truncation(
+        &self,
+        partition: PartitionId,
+        pass: u32,
+        total_bytes: u64,
+        positions: Positions,
+    ) -> Plan {
         let view = self.partitions.view(partition);
-        let total_bytes = self.partitions.log_bytes();
         let excess_bytes = excess_bytes(view.log_bytes, total_bytes, self.log_retention_bytes);
         let bytes_min = match excess_bytes {
             0 => truncation_bytes_min(partition, self.identity.partitions, pass),
@@ -139,8 +145,9 @@ impl Worker for RetentionWorker {
         let pass = self.pass;
         self.pass = pass.wrapping_add(1);
         let positions = self.retention.holds.catch_up().await;
+        let total_bytes = self.retention.partitions.log_bytes();
         let plan = move |retention: &RetentionPlanner, partition| {
-            retention.plan_truncation(partition, pass, positions)
+            retention.plan_truncation(partition, pass, total_bytes, positions)
         };
         let truncated = self.maintain("the log", plan).await;
         self.flag_log_gaps();

@@ -6,14 +6,16 @@ import http.client
 import json
 import re
 import time
+from pathlib import Path
 
 from load import TIMEOUT_SECONDS, Failed
 from report import progress
 from systems import ATOLL_CLUSTER, System
 
+PACK_INTERVAL_SECONDS = 15
 # With the default scheme, three nodes would keep replicas and leave the pack catalog empty. The
 # catalog is sharded at any size, so that a small `--scale` passes the same checks.
-PACKING = 'erasure_coding = "2+1"\n', "[storage]\npack_after_ms = 2000\npack_interval_ms = 2000\nunsharded_catalog_rows = 0\n"
+PACKING = 'erasure_coding = "2+1"\n', f"[storage]\npack_after_ms = 2000\npack_interval_ms = {PACK_INTERVAL_SECONDS * 1000}\nunsharded_catalog_rows = 0\n"
 PROGRESS_SECONDS = 15
 # The properties of an SST file are within this distance of its end.
 SST_TAIL_BYTES = 16384
@@ -37,9 +39,10 @@ class Region(System):
         super().__init__(options, None, nodes)
         self.name, self.s3_ports = name, self.reserve_ports(nodes)
         self.settings = PACKING if is_packing else ("", "")
+        self.replicas = min(nodes, options.replicas)
 
     def configure(self, new_nodes):
-        config = f'{ATOLL_CLUSTER}{self.settings[1]}[[region]]\nid = "r"\n{self.settings[0]}'
+        config = f'{ATOLL_CLUSTER}{self.settings[1]}[[region]]\nid = "r"\nreplication_factor = {self.replicas}\n{self.settings[0]}'
         for node, (port, s3) in enumerate(zip(self.ports, self.s3_ports)):
             config += f'[[region.node]]\nid = "n{node}"\nhttp = "127.0.0.1:{port}"\nquic = "127.0.0.1:{port}"\ns3 = "127.0.0.1:{s3}"\n'
         (self.directory / "regions.toml").write_text(config)
@@ -55,6 +58,20 @@ class Region(System):
         self.configure(range(self.nodes))
         self.restart()
 
+    def layout(self):
+        """Returns the arguments for `resume`."""
+        return {"directory": str(self.directory), "ports": self.ports, "s3_ports": self.s3_ports}
+
+    def resume(self, directory, ports, s3_ports):
+        """Starts the nodes of an interrupted run. Nodes that have yet to join do not become ready."""
+        self.directory.rmdir()
+        self.directory, self.ports, self.s3_ports, self.nodes = Path(directory), ports, s3_ports, len(ports)
+        self.environment |= {"HOME": directory, "TMPDIR": directory}
+        self.configure([])
+        self.serve(range(self.nodes))
+        self.wait("startup", self.fetch, ports[0], "/health/ready")
+        self.wait("startup", self.elections)
+
     def restart(self):
         """Kills all nodes and starts them again. Returns the seconds until all are ready."""
         for process in self.processes:
@@ -64,7 +81,8 @@ class Region(System):
         self.serve(range(self.nodes))
         return self.wait("startup", self.check_ready, pause=0.05)
 
-    def grow(self, nodes):
+    def extend(self, nodes):
+        """Configures and starts further nodes, up to a total of `nodes`."""
         old, new = range(self.nodes), range(self.nodes, nodes)
         self.nodes = nodes
         self.ports += self.reserve_ports(len(new))
@@ -73,6 +91,8 @@ class Region(System):
         for node in old:
             self.wait("the reload", self.run, f"atoll config reload --endpoint http://127.0.0.1:{self.ports[node]}")
         self.serve(new)
+
+    def join(self, new):
         for node in new:
             self.wait(f"adding n{node}", self.run, f"atoll node add n{node} --no-wait --endpoint http://127.0.0.1:{self.ports[0]}")
         self.wait("moving partitions", self.check_settled)
@@ -118,6 +138,12 @@ class Region(System):
             raise Failed(f"a node does not export atoll_{name}")
         return [sum(map(float, values)) for values in series]
 
+    def elections(self):
+        return sum(self.metric("elections_won_total")) if self.nodes > 1 else 0
+
+    def written_bytes(self):
+        return sum(self.process_values("io", "write_bytes"))
+
     def check_ready(self):
         for port in self.ports:
             self.fetch(port, "/health/ready")
@@ -139,12 +165,15 @@ class Region(System):
             raise Failed(f"{storage['queued_stripes']} stripes are queued and {storage['degraded_stripes']} degraded; shards per node: {shards}")
 
     def check_durable(self):
-        report = self.status("durability?fresh=true")["durability"]
+        report = self.status("durability")["durability"]
         if report["state"] != "complete" or any(data["rebuilding"] for data in report["data"]):
             raise Failed(", ".join(f"{data['kind']} {data['state']} with {data['rebuilding']} rebuilding" for data in report["data"]))
 
+    def shards(self, node):
+        return list(self.directory.glob(f"n{node}/shards/*/*"))
+
     def shard_counts(self):
-        return [len(list(self.directory.glob(f"n{node}/shards/*/*"))) for node in range(self.nodes)]
+        return [len(self.shards(node)) for node in range(self.nodes)]
 
     def family_bytes(self):
         """Returns the size of each column family's SST files, summed over all nodes."""

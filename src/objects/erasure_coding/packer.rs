@@ -66,6 +66,14 @@ struct Scan {
     error: Option<RequestError>,
 }
 
+fn new_agenda(region: &PackRegion) -> Agenda<ChunkId, ReplicaSummary> {
+    Agenda::new(Pace {
+        polling: POLLED_CHUNKS,
+        patrol_min: 0,
+        period: region.options.scrub_interval,
+    })
+}
+
 pub(crate) struct Packer {
     region: Arc<PackRegion>,
     writer: Arc<PackWriter>,
@@ -77,15 +85,10 @@ pub(crate) struct Packer {
 
 impl Packer {
     pub(crate) fn new(writer: Arc<PackWriter>) -> Self {
-        let pace = Pace {
-            polling: POLLED_CHUNKS,
-            patrol_min: 0,
-            period: writer.region.options.scrub_interval,
-        };
         Self {
             region: Arc::clone(&writer.region),
+            agenda: new_agenda(&writer.region),
             writer,
-            agenda: Agenda::new(pace),
             view: (PartitionSet::default(), Vec::new()),
             has_mirrored: false,
         }
@@ -103,11 +106,16 @@ impl Packer {
     /// lists packs that no longer exist.
     async fn in_complete_packs(&self, covered: BTreeMap<PackId, (Pack, Vec<ChunkId>)>) -> Vec<ChunkId> {
         let reader = &self.writer.reader;
+        // In a large backlog, nearly every chunk of a page is in a different pack.
+        let mut shards = Vec::new();
+        for (pack, _) in covered.values() {
+            shards.extend_from_slice(pack.shards());
+        }
+        let states = reader.probe(shards).await;
         let mut chunks = Vec::new();
         let mut is_cold_available = true;
         for (pack, ids) in covered.into_values() {
             let is_complete = if pack.stripe.is_some() {
-                let states = reader.probe(pack.shards().to_vec()).await;
                 pack.shards()
                     .iter()
                     .all(|shard| states.get(&shard.id) == Some(&ShardState::Present))
@@ -279,15 +287,12 @@ impl Packer {
     }
 
     /// Adds the changes since the last run to the agenda.
-    async fn plan(&mut self, scan: &mut Scan) {
+    async fn plan(&mut self, scan: &mut Scan) -> Result<(), RequestError> {
         if self.has_mirrored && !self.is_mirror(scan).await {
             self.agenda.recount_if(|summary| summary.has_mirrored);
         }
         let region = &self.region;
         let changed = region.chunks.changes.replicas.take();
-        for id in changed.keys {
-            self.agenda.push(id);
-        }
         let led: PartitionSet = region
             .identity
             .partitions
@@ -296,13 +301,25 @@ impl Packer {
             .collect();
         let disks: Vec<DiskState> = region.shards.disks().iter().map(|disk| disk.state).collect();
         let view = (led, disks);
-        if changed.has_overflowed {
-            self.agenda.recount_all();
-        } else if changed.is_uncertain || view != self.view {
-            self.agenda.refresh_all();
-        }
+        let is_outdated = changed.is_uncertain || view != self.view;
         self.view = view;
-        self.agenda.start_run();
+        // Sorting a full queue takes long enough to delay heartbeats. If the work is lost, the new
+        // agenda visits all replicas.
+        let mut agenda = std::mem::replace(&mut self.agenda, new_agenda(region));
+        let planning = region.database.blocking.run(move || {
+            for id in changed.keys {
+                agenda.push(id);
+            }
+            if changed.has_overflowed {
+                agenda.recount_all();
+            } else if is_outdated {
+                agenda.refresh_all();
+            }
+            agenda.start_run();
+            agenda
+        });
+        self.agenda = planning.await?;
+        Ok(())
     }
 
     async fn scan(&mut self, activity: &Activity) -> Result<bool, RequestError> {
@@ -315,7 +332,7 @@ impl Packer {
             has_worked: false,
             error: None,
         };
-        self.plan(&mut scan).await;
+        Box::pin(self.plan(&mut scan)).await?;
         let mut done = 0;
         while let Some(step) = self.agenda.next_step(limits::CHUNK_PAGE_MAX) {
             let started = Instant::now();

@@ -39,6 +39,8 @@ pub struct MemoryShards {
     used_percent: Mutex<u64>,
     /// Reads and probes block while a test holds the write lock.
     pub stall: tokio::sync::RwLock<()>,
+    /// Number of calls of [`ShardStore::probe`].
+    pub probes: AtomicU64,
     /// Duration of a write.
     latency: Mutex<Duration>,
 }
@@ -262,6 +264,7 @@ impl ShardStore for MemoryShards {
     }
 
     async fn probe(&self, ids: Vec<ShardId>) -> Result<Vec<ShardState>, ShardError> {
+        self.probes.fetch_add(1, Ordering::Relaxed);
         drop(self.stall.read().await);
         let shards = self.shards.lock();
         let state = |id| shards.get(id).map_or(ShardState::Missing, |(_, state)| *state);

@@ -1,12 +1,13 @@
 //! Tests of erasure coding, repair and tiering in running regions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_core::model::limits::CHUNK_BYTES_MAX;
 use atoll_core::model::objects::{Pack, Tier};
 use atoll_node::NodePorts;
-use atoll_runtime::env::ColdTier;
+use atoll_runtime::env::{ChunkStore as _, ColdTier};
 use atoll_storage::{MemoryCold, PackCatalog};
 use bytes::Bytes;
 
@@ -194,6 +195,36 @@ async fn maintenance_visits_only_the_changed_data() {
     pause().await;
     assert_eq!(stats.hints.visits()[1].1, compactor.1 + 1);
     assert_eq!(warm_bytes(), 300_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn packer_probes_the_packs_of_a_page_together() {
+    let node = packing(TestCluster::single_node(), &Arc::default())
+        .start_isolated()
+        .await;
+    node.s3("PUT /photos", &[], "").await.expect(200);
+    let pause = || tokio::time::sleep(Duration::from_secs(1));
+    // Each run tries to release the pinned replicas again.
+    let mut pins = Vec::new();
+    for key in ["a", "b", "c", "d"] {
+        put(&node, key, "STANDARD_IA", &content(key, 20_000)).await;
+        pins.extend(
+            node.disk
+                .chunks
+                .ids()
+                .into_iter()
+                .map(|id| node.disk.chunks.pin(id)),
+        );
+        pause().await;
+    }
+    assert_eq!(active_packs(&node).len(), 4);
+    let visits = || node.object_layer().stats.hints.visits()[0].1;
+    let before = visits();
+    node.disk.shards.probes.store(0, Ordering::Relaxed);
+    pause().await;
+    assert!(node.disk.shards.probes.load(Ordering::Relaxed) < visits() - before);
+    drop(pins);
+    settle(std::slice::from_ref(&node), &[Tier::Warm]).await;
 }
 
 // The search of the disks blocks its thread, which must not stop the heartbeats of the nodes.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_core::model::limits::CHUNK_BYTES_MAX;
 use atoll_core::model::objects::{Pack, Tier};
 use atoll_node::NodePorts;
-use atoll_runtime::env::{ChunkStore as _, ColdTier};
+use atoll_runtime::env::ColdTier;
 use atoll_storage::{MemoryCold, PackCatalog};
 use bytes::Bytes;
 
@@ -208,13 +208,9 @@ async fn packer_probes_the_packs_of_a_page_together() {
     let mut pins = Vec::new();
     for key in ["a", "b", "c", "d"] {
         put(&node, key, "STANDARD_IA", &content(key, 20_000)).await;
-        pins.extend(
-            node.disk
-                .chunks
-                .ids()
-                .into_iter()
-                .map(|id| node.disk.chunks.pin(id)),
-        );
+        for id in node.disk.chunks.ids() {
+            pins.push(node.chunks().stored().pin(id));
+        }
         pause().await;
     }
     assert_eq!(active_packs(&node).len(), 4);

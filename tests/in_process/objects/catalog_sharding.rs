@@ -11,9 +11,10 @@ use atoll_node::NodePorts;
 use atoll_runtime::env::ColdTier;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use atoll_storage::{CatalogSlots, MemoryCold};
+use futures_util::future::join_all;
 
 use crate::harness::objects::content;
-use crate::harness::{ClusterBuilder, ClusterNode, TestCluster, until};
+use crate::harness::{ClusterBuilder, ClusterNode, TestCluster, check, until, wait_until};
 use crate::objects::durability::{survey, verdict};
 use crate::objects::packs::put;
 
@@ -50,8 +51,13 @@ async fn upload(cluster: &TestCluster) {
 }
 
 async fn upload_from(cluster: &TestCluster, first: u64) {
-    for key in (first..OBJECTS).map(|number| number.to_string()) {
-        put(&cluster[0], &key, "STANDARD", &content(&key, OBJECT_BYTES)).await;
+    let names: Vec<String> = (first..OBJECTS).map(|number| number.to_string()).collect();
+    // Concurrent uploads share packs, so that a slow machine does not have more packs to rebuild.
+    for batch in names.chunks(20) {
+        let uploads = batch.iter().map(|key| async move {
+            put(&cluster[0], key, "STANDARD", &content(key, OBJECT_BYTES)).await;
+        });
+        join_all(uploads).await;
     }
     until(async || {
         cluster
@@ -190,10 +196,10 @@ async fn chunks_are_reported_as_lost_only_after_their_slots_are_rebuilt() {
     cold.mark_unreachable();
     cluster.nodes().iter().for_each(wipe_slots);
     until(async || slots(node).state().unwrap().unwrap().is_rebuilding).await;
-    until(async || {
+    wait_until("only the cold object is unavailable", async || {
         let found = survey(node).await;
         assert_eq!(found["durability"]["state"], "unavailable", "{found}");
-        found["objects"].as_array().unwrap().len() == 1
+        check(found["objects"].as_array().unwrap().len() == 1, found)
     })
     .await;
     let error = read_error(node, "0").await;

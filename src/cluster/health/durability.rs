@@ -247,11 +247,13 @@ impl DurabilityReport {
             DurabilityState::Unknown
         };
         for (kind, tally) in &survey.result.findings.tallies {
+            // The pack catalog counts as a part of the system partition.
+            let catalog = u64::from(*kind == Subject::Rows && survey.result.findings.has_pending_slots);
             self.data.push(DataDurability {
                 failure_tolerance: tally.tolerance.filter(|_| is_current),
                 total: tally.total,
                 remote: tally.remote,
-                rebuilding: tally.rebuilding.saturating_add(tally.remote),
+                rebuilding: tally.rebuilding.max(catalog).saturating_add(tally.remote),
                 ..DataDurability::new(*kind, placement, tally.state().max(best))
             });
         }

@@ -261,6 +261,10 @@ async fn last_copy_of_a_slot_is_protected_and_its_loss_affects_no_other_slot() {
             );
         }
         assert!(is_rebuilding(node).await);
+        // The CLI waits for this count after a membership change.
+        let found = survey(node).await;
+        let kinds = found["durability"]["data"].as_array().unwrap();
+        assert!(kinds.iter().any(|data| data["rebuilding"] == 1), "{found}");
     }
 
     let found = survey(node).await;

@@ -471,7 +471,12 @@ impl DurabilitySurveyor {
             {
                 continue;
             }
-            let (result, _) = surveyed?;
+            let (result, _) = surveyed.map_err(|error| {
+                RequestError::unavailable(format!(
+                    "the objects cannot be checked ({error}), so nothing was changed: try again, or \
+                     pass {option} to accept the risk"
+                ))
+            })?;
             let findings = &result.findings;
             let regions = placement.map_or(list.linked().count(), |placement| {
                 placement.serving_regions().count()

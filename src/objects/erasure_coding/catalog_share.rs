@@ -31,9 +31,7 @@ const COPIES_MAX: usize = 8;
 const ROOM_BYTES: u64 = 1024 * 1024;
 /// Limits counting the buffer, which is the whole catalog in a small region, to 1% of the time.
 const COUNT_THROTTLE: Throttle = Throttle::new(99);
-/// Number of buffered rows at which packing and compaction pause. They take about 70 MB.
-const BUFFERED_ROWS_MAX: u64 = 500_000;
-/// Limits the checks against [`BUFFERED_ROWS_MAX`] to 5% of the time.
+/// Limits the counting in [`is_buffer_full`] to 5% of the time.
 const BUFFER_THROTTLE: Throttle = Throttle::new(19).at_most(Duration::from_secs(10));
 /// Maximum wait for the proof that a slot is unreachable, rather than this node partitioned.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,10 +89,11 @@ pub(super) async fn is_buffer_full(region: &PackRegion) -> Result<bool, RequestE
     if let Some((is_full, _)) = cached.filter(|(_, expiry)| started < *expiry) {
         return Ok(is_full);
     }
+    let limit = region.options.buffered_catalog_rows_max;
     let rows = region
-        .catalog(|catalog| catalog.slots().buffered_rows(BUFFERED_ROWS_MAX))
+        .catalog(move |catalog| catalog.slots().buffered_rows(limit))
         .await?;
-    let is_full = rows >= BUFFERED_ROWS_MAX;
+    let is_full = rows >= limit;
     *region.share.is_full.lock() = Some((is_full, Instant::now() + BUFFER_THROTTLE.delay(started)));
     Ok(is_full)
 }

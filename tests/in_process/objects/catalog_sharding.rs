@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::keys::packs as keys;
-use atoll_core::model::objects::ChunkId;
+use atoll_core::model::objects::{ChunkId, PackId};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_node::NodePorts;
 use atoll_runtime::env::ColdTier;
@@ -281,6 +281,7 @@ async fn last_copy_of_a_slot_is_protected_and_its_loss_affects_no_other_slot() {
 #[ignore = "fills the catalog's buffer in a five-node region"]
 async fn full_buffer_pauses_packing_and_removal_waits_for_slots() {
     let mut cluster = region(5).prepare();
+    cluster.config.storage.buffered_catalog_rows_max = 200;
     cluster.config.storage.repair_after = Duration::from_secs(3600);
     cluster
         .start_nodes(&["us-1", "us-2", "us-3", "us-4", "us-5"])
@@ -291,13 +292,14 @@ async fn full_buffer_pauses_packing_and_removal_waits_for_slots() {
     let dead = cluster.node("us-5").id;
     cluster.stop_node("us-5").await;
 
-    let filler = |number: u32| [&keys::sharded_range().from[..], &[0xff; 8], &number.to_be_bytes()].concat();
-    let mut set = WriteSet::new();
-    for number in 0..500_000 {
-        set.put(Family::Packs, &filler(number), keys::TOMBSTONE);
+    for node in cluster.nodes() {
+        let mut set = WriteSet::new();
+        for number in 0..200 {
+            set.put(Family::Packs, &keys::contents(PackId(number)), keys::TOMBSTONE);
+        }
+        node.disk.store.write(&[set], Durability::Synced).unwrap();
     }
     let node = &cluster[cluster.leader_among(&[0, 1, 2, 3], SYSTEM_PARTITION).await];
-    node.disk.store.write(&[set], Durability::Synced).unwrap();
     let count_shards = || {
         cluster
             .nodes()
@@ -313,11 +315,6 @@ async fn full_buffer_pauses_packing_and_removal_waits_for_slots() {
     })
     .await;
     assert_eq!(count_shards(), shards);
-
-    let mut set = WriteSet::new();
-    set.delete_range(Family::Packs, &filler(0), &filler(u32::MAX));
-    node.disk.store.write(&[set], Durability::Synced).unwrap();
-    until(async || node.disk.chunks.ids().is_empty()).await;
 
     node.write("POST /v1/cluster/nodes/us-5/remove?force=true", "")
         .await;
@@ -336,5 +333,6 @@ async fn full_buffer_pauses_packing_and_removal_waits_for_slots() {
     })
     .await;
     assert!(cluster.nodes().iter().all(|node| index_rows(node) >= OBJECTS));
+    until(async || node.disk.chunks.ids().is_empty()).await;
     cluster.stop().await;
 }

@@ -330,7 +330,8 @@ async fn encrypted_slots_survive_a_restart_and_offline_verification_reports_its_
             rows.push(line.unwrap().rsplit(' ').next().unwrap().parse().unwrap());
         }
         // Five equal counts would also result from an unsharded catalog.
-        let is_divided = rows.iter().sum::<usize>() % 4 == 0 && rows.iter().min() != rows.iter().max();
+        let is_divided =
+            rows.iter().sum::<usize>().is_multiple_of(4) && rows.iter().min() != rows.iter().max();
         check(is_divided && !rows.contains(&0), format!("{rows:?}"))
     })
     .await;

@@ -27,13 +27,11 @@ from systems import SYSTEMS, Atoll
 # Data that every store receives before its first measurement.
 LOADED_OBJECTS, LOADED_RECORDS = 768, 1_000_000
 LOAD_SECONDS_MAX = 300
-# Number of 4 KiB objects that are loaded for reads, unless `put-4k` has written more.
-SMALL_OBJECTS_MIN = 10_000
 LISTED_KEYS = 1000
 # Lower bound for the XML of one listed object. Shorter listings count as errors.
 LISTED_BYTES_MIN = 150
 # Deleting small files can take minutes, so they are kept until the end while this much space is free.
-FREE_BYTES_MIN = 30 << 30
+FREE_BYTES_MIN = 15 << 30
 
 
 def parse_options():
@@ -89,10 +87,10 @@ class DataSet:
         self.keys += result["succeeded"] * step
         return [result]
 
-    def fill(self, keys):
+    def fill(self, keys, connections=16):
         keys = int(keys * self.system.options.scale)
         if self.keys < keys:
-            self.write(16, LOAD_SECONDS_MAX, keys - self.keys)
+            self.write(connections, LOAD_SECONDS_MAX, keys - self.keys)
         if self.keys < keys:
             raise Failed(f"loaded only {self.keys} of {keys} keys in {LOAD_SECONDS_MAX} s")
 
@@ -134,7 +132,7 @@ def measure(system, name, data_sets):
     is_batched = workload.api == "records" and workload.operation != "put"
     data = data_sets["batch" if is_batched else "put", workload.size]
     if workload.size == 4096 and workload.operation != "put":
-        data.fill(SMALL_OBJECTS_MIN)
+        data.fill(system.small_objects_min, connections=64)
     if workload.operation == "list":
         # These keys sort last, so that every listing returns a full page.
         request = load.signed(system.credentials, "PUT", f"/bench/z{load.KEY}", load.RANDOM * workload.size)

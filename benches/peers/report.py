@@ -118,6 +118,15 @@ def details(results):
     return "\n".join([table(headings, "|---|---|" + "--:|" * 7, rows), "", *failures]).strip()
 
 
+def omissions(results):
+    """Yields a sentence for each system that did not run all the workloads that it supports."""
+    for kind in SYSTEMS.values():
+        supported = [name for name, workload in WORKLOADS.items() if kind.supports(workload)]
+        measured = {run["workload"] for run in results["runs"] if run["system"] == kind.name}
+        if missing := [f"`{name}`" for name in supported if name not in measured]:
+            yield f"{kind.name} was not measured" + (f" in {', '.join(missing)}." if measured else ".")
+
+
 def conditions(results):
     versions = ", ".join(f"{name} {version}" + f" ({results['build']})" * (name == "Atoll") for name, version in results["versions"].items())
     rounds = max(run["round"] for run in results["runs"])
@@ -127,11 +136,8 @@ def conditions(results):
         f"loaded with {results['loaded_mib']:,} MiB of objects or {results['loaded_records']:,} records and has {results['cache_mib']} MiB of page cache per node. "
         "Valkey keeps all data in memory."
     )
-    for kind in SYSTEMS.values():
-        supported = [name for name, workload in WORKLOADS.items() if kind.supports(workload)]
-        measured = {run["workload"] for run in results["runs"] if run["system"] == kind.name}
-        if missing := [f"`{name}`" for name in supported if name not in measured]:
-            text += f" {kind.name} was not measured" + (f" in {', '.join(missing)}." if measured else ".")
+    if any(omissions(results)):
+        text += " Not every peer ran every workload."
     return textwrap.fill(f"{text} Versions: {versions}.", 100, break_on_hyphens=False)
 
 
@@ -180,7 +186,8 @@ def publish(results):
             Path("docs/images", file).write_text(chart(title, panels))
             images.append(f"![{title}](../images/{file})")
     replace_section(manual, "summary", conditions(results), summary(results), *images)
-    replace_section(manual, "details", details(results))
+    omitted = textwrap.fill(" ".join(omissions(results)), 100, break_on_hyphens=False)
+    replace_section(manual, "details", f"{details(results)}\n\n{omitted}".strip())
     replace_section(Path("README.md"), "summary", *(image.replace("../", "docs/") for image in images[:1]), summary(results), conditions(results))
 
 

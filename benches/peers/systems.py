@@ -26,6 +26,8 @@ class System(contextlib.ExitStack):
     """Owns the processes and ports of one deployment."""
 
     node_counts = (1, 3)
+    # Number of 4 KiB objects that are loaded for reads, unless `put-4k` has written more.
+    small_objects_min = 10_000
 
     def __init__(self, options, api, nodes):
         super().__init__()
@@ -114,6 +116,8 @@ class System(contextlib.ExitStack):
 
 class Atoll(System):
     name, apis = "Atoll", ("s3", "records")
+    # Small objects must exceed the block cache and the memtables, which the benchmark cannot empty.
+    small_objects_min = 65_000
 
     def version(self):
         return self.run("atoll --version").split()[1]

@@ -40,8 +40,8 @@ pub struct NodeHeartbeat {
     pub level: SplitLevel,
 }
 
-/// A heartbeat with the same `leads`, `trusts` and `level` as the last [`NodeHeartbeat`] on its
-/// connection. Its size does not depend on the size of the region.
+/// A heartbeat with the same `leads` and `level` as the last [`NodeHeartbeat`] on its connection.
+/// Its size does not depend on the size of the region.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepeatedHeartbeat {
     pub number: HeartbeatNumber,
@@ -54,6 +54,8 @@ pub struct RepeatedHeartbeat {
     pub needs_acknowledgement: bool,
     /// The sender's latest health sample, unless an earlier heartbeat has carried that sample.
     pub health: Option<HealthSample>,
+    /// The members that have entered or left [`NodeHeartbeat::trusts`] since the previous heartbeat.
+    pub trust_changes: BTreeSet<MemberId>,
 }
 
 /// The health of a node, which the node samples once per second.

@@ -1,8 +1,9 @@
 //! The two ends of the heartbeats on one connection (decision 0152).
 //!
-//! A full heartbeat lists the sender's groups and trusted members. Until those lists change, the
-//! sender only repeats the heartbeat. Repetitions can be slow and unacknowledged once the receiver
-//! has acknowledged the lists, which proves that it runs and treats the sender as a member.
+//! A full heartbeat lists the sender's groups and trusted members. Until the groups or the trust in
+//! the receiver change, the sender only repeats the heartbeat, with any changes to the trusted
+//! members. Repetitions can be slow and unacknowledged once the receiver has acknowledged the lists,
+//! which proves that it runs and treats the sender as a member.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,18 +15,24 @@ use atoll_core::format::codec::DecodeError;
 use atoll_core::format::{Acknowledgement, HealthSample, Message, NodeHeartbeat, RepeatedHeartbeat};
 use atoll_core::model::consensus::{HEARTBEAT_PAUSE_MS_MAX, Layout, MemberId};
 use atoll_core::model::ids::{NodeId, PartitionCount};
+use atoll_core::model::limits;
 use atoll_core::model::time::Tick;
 use atoll_runtime::env::Clock;
 
 use crate::multiraft::heartbeats::{Heartbeats, Trust};
 use crate::multiraft::state::Pace;
 
+/// Limit on the list that a peer can accumulate through changes, with ample room for leaving members.
+const TRUSTED_MAX: usize = 2 * limits::NODES_PER_REGION_MAX;
+
 /// Produces the heartbeats of an outbound connection.
 pub(super) struct HeartbeatEncoder<'a> {
     node: NodeId,
     nodes: &'a NodeTable,
     clock: &'a dyn Clock,
-    last_full: Option<(Arc<NodeHeartbeat>, Trust)>,
+    last_full: Option<Arc<NodeHeartbeat>>,
+    /// The trusted members as of the last heartbeat of either kind.
+    last_trust: Option<Trust>,
     last_sample: Option<Arc<HealthSample>>,
 }
 
@@ -36,6 +43,7 @@ impl<'a> HeartbeatEncoder<'a> {
             nodes,
             clock,
             last_full: None,
+            last_trust: None,
             last_sample: None,
         }
     }
@@ -46,16 +54,19 @@ impl<'a> HeartbeatEncoder<'a> {
             return Message::NodeHeartbeat(self.record(NodeHeartbeat::default()));
         };
         let (mut heartbeat, trust) = source.build_heartbeat();
-        let repeatable = self.last_full.as_ref().filter(|(last, last_trust)| {
+        let trust_changes = self.last_trust.as_ref().map(|last| trust.changes_since(last));
+        let trust_changes = trust_changes.unwrap_or_default();
+        let trust = self.last_trust.insert(trust);
+        let repeatable = self.last_full.as_ref().filter(|last| {
             source.may_repeat()
                 && last.leads == heartbeat.leads
                 && last.level == heartbeat.level
-                && last_trust.is_same_as(&trust)
+                && trust_changes.iter().all(|member| member.node != self.node)
         });
-        let Some((last, _)) = repeatable else {
-            heartbeat.trusts = trust.members();
+        let Some(last) = repeatable else {
+            heartbeat.trusts = trust.members().collect();
             let heartbeat = self.record(heartbeat);
-            self.last_full = Some((Arc::clone(&heartbeat), trust));
+            self.last_full = Some(Arc::clone(&heartbeat));
             return Message::NodeHeartbeat(heartbeat);
         };
         let pace = if self.nodes.has_acknowledged(&self.node, last.number) {
@@ -71,6 +82,7 @@ impl<'a> HeartbeatEncoder<'a> {
             pause_ms: pace.pause_ms,
             needs_acknowledgement: pace.needs_acknowledgement,
             health: self.unsent_sample(source),
+            trust_changes,
         })
     }
 
@@ -133,6 +145,7 @@ impl<'a> HeartbeatDecoder<'a> {
             }
             Message::RepeatedHeartbeat(repeated) => {
                 let heartbeat = Arc::new(self.expand(&repeated)?);
+                self.update_trusts(&repeated.trust_changes)?;
                 self.nodes.on_heartbeat(&self.node, now, Arc::clone(&heartbeat));
                 self.nodes.on_repeated(&self.node, now, &repeated);
                 let Some(sink) = sink else { return Ok(None) };
@@ -163,6 +176,19 @@ impl<'a> HeartbeatDecoder<'a> {
             through: repeated.through,
             ..NodeHeartbeat::clone(last)
         })
+    }
+
+    fn update_trusts(&mut self, changes: &BTreeSet<MemberId>) -> Result<(), DecodeError> {
+        for member in changes {
+            let trusts = Arc::make_mut(&mut self.trusts);
+            if !trusts.remove(member) {
+                trusts.insert(*member);
+            }
+        }
+        if self.trusts.len() > TRUSTED_MAX {
+            return Err(DecodeError::new("a heartbeat", "it lists too many members"));
+        }
+        Ok(())
     }
 
     fn check_groups(&self, heartbeat: &NodeHeartbeat) -> Result<(), ConnectionError> {

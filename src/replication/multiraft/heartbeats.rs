@@ -14,7 +14,6 @@ use atoll_core::model::ids::NodeId;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::time::{Hlc, HybridClock};
 use atoll_runtime::env::store::{Committer, Durability, Family, WriteSet};
-use atoll_runtime::wait::Subscription;
 use parking_lot::Mutex;
 
 use crate::multiraft::consensus::Consensus;
@@ -30,15 +29,29 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    /// Returns the value of [`NodeHeartbeat::trusts`].
-    pub(super) fn members(&self) -> BTreeSet<MemberId> {
+    /// Returns the value of [`NodeHeartbeat::trusts`] in ascending order.
+    pub(super) fn members(&self) -> impl Iterator<Item = MemberId> {
         let members = self.plan.members().keys().copied();
-        members.filter(|member| !self.excluded.contains(member)).collect()
+        members.filter(|member| !self.excluded.contains(member))
     }
 
-    /// Returns whether the members are certainly the same, without listing them.
-    pub(super) fn is_same_as(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.plan, &other.plan) && self.excluded == other.excluded
+    /// Returns the members that are trusted in only one of `self` and `previous`.
+    pub(super) fn changes_since(&self, previous: &Self) -> BTreeSet<MemberId> {
+        let mut changes = BTreeSet::new();
+        if Arc::ptr_eq(&self.plan, &previous.plan) && self.excluded == previous.excluded {
+            return changes;
+        }
+        let mut earlier = previous.members().peekable();
+        for member in self.members() {
+            while let Some(removed) = earlier.next_if(|other| *other < member) {
+                changes.insert(removed);
+            }
+            if earlier.next_if_eq(&member).is_none() {
+                changes.insert(member);
+            }
+        }
+        changes.extend(earlier);
+        changes
     }
 }
 
@@ -64,10 +77,23 @@ impl Heartbeats {
         self.levels.active() >= FeatureLevel::V3
     }
 
-    /// Subscribes to the changes that end a pause between heartbeats.
-    pub(super) fn subscribe(&self) -> Subscription {
-        let members = self.consensus.members_changed.subscribe();
-        members.or(self.consensus.leadership_changed.subscribe())
+    /// Returns a future that completes when a pause in the heartbeats to `node` must end early: this
+    /// node's leadership has changed since the call, or `node` needs the full rate.
+    pub(super) fn pause_interrupted(&self, node: NodeId) -> impl Future<Output = ()> {
+        let mut leadership = self.consensus.leadership_changed.subscribe();
+        let mut members = self.consensus.members_changed.subscribe();
+        async move {
+            loop {
+                tokio::select! {
+                    biased;
+                    () = leadership.changed() => return,
+                    () = members.changed() => {}
+                }
+                if self.consensus.lock().pace(node).pause_ms == 0 {
+                    return;
+                }
+            }
+        }
     }
 
     /// Builds the next heartbeat, except for its number, time and trusted members. Like
@@ -270,5 +296,43 @@ impl Heartbeats {
             }
         });
         self.committer.submit(set, Durability::Synced, callback);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::model::consensus::{Layout, ReplicationFactor, SplitLevel};
+    use atoll_core::model::ids::PartitionCount;
+    use atoll_core::model::samples::member;
+
+    use super::*;
+
+    fn subset(mask: u8) -> impl Iterator<Item = MemberId> {
+        let numbers = (0..3_u8).filter(move |number| mask & (1_u8 << *number) != 0);
+        numbers.map(|number| member(&format!("n{number}")))
+    }
+
+    #[test]
+    fn trust_changes_reproduce_the_full_list() {
+        let mut trusts = Vec::new();
+        for members in 1..8 {
+            let plan = Arc::new(MembershipPlan::new(
+                Layout::new(PartitionCount::new(4).unwrap(), SplitLevel(0)),
+                ReplicationFactor::for_region(None, 3).unwrap(),
+                subset(members).map(|id| (id, NodeRole::Active)).collect(),
+                &BTreeMap::new(),
+            ));
+            trusts.extend((0..8).map(|excluded| Trust {
+                plan: Arc::clone(&plan),
+                excluded: subset(excluded).collect(),
+            }));
+        }
+        for previous in &trusts {
+            let listed: BTreeSet<MemberId> = previous.members().collect();
+            for current in &trusts {
+                let updated = &listed ^ &current.changes_since(previous);
+                assert!(current.members().eq(updated));
+            }
+        }
     }
 }

@@ -19,7 +19,7 @@ use atoll_core::model::ids::{NodeId, PartitionCount, PartitionId};
 use atoll_runtime::env::{Clock, Connection, FrameReceiver, FrameSender, Stream, error_chain};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use crate::multiraft::bootstrap::{BootstrapHandle, BootstrapQueries};
 use crate::multiraft::consensus::Consensus;
@@ -102,14 +102,15 @@ impl RegionPeers {
         loop {
             ticks.tick().await;
             let heartbeats = self.groups().map(|groups| groups.heartbeats.as_ref());
-            let changes = heartbeats.map(Heartbeats::subscribe).unwrap_or_default();
+            let interrupted = heartbeats.map(|heartbeats| heartbeats.pause_interrupted(node));
             let message = encoder.next_message(heartbeats);
             sender.send(message.encode()).await?;
             if let Message::RepeatedHeartbeat(repeated) = message
                 && repeated.pause_ms > 0
+                && let Some(interrupted) = interrupted
             {
                 let gap = period + Duration::from_millis(repeated.pause_ms);
-                changes.or_after(gap).changed().await;
+                let _ = timeout(gap, interrupted).await;
             }
         }
     }

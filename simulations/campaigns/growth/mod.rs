@@ -19,6 +19,7 @@ use axum::body::Body;
 use axum::http::{Method, Request};
 use bytes::Bytes;
 use clap::Parser as _;
+use futures_util::future::join_all;
 
 use self::steps::{Step, default_script};
 use crate::campaigns::hubs::failure_params;
@@ -27,7 +28,7 @@ use crate::campaigns::rollback::run_for;
 use crate::feature_workloads::uploads::{content, request as s3_request};
 use crate::monitors::health::first_unhealthy;
 use crate::runner::params::{Churn, DEFAULT_REPLICAS, RunParams, node_name};
-use crate::runner::run::{call, network_paths};
+use crate::runner::run::{RESPONSE_TIMEOUT, network_paths, run_client_task};
 use crate::runner::settings::Settings;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
@@ -42,6 +43,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Time in which a new node connects to the region.
 const CONNECT_DELAY: Duration = Duration::from_millis(50);
+/// Requests overlap because each simulated second of a large region takes seconds of CPU time.
+const CONCURRENT_REQUESTS: usize = 16;
 
 /// Limits for the busiest idle node in a region of any size.
 const MESSAGES_PER_SECOND_MAX: u64 = 400;
@@ -105,6 +108,7 @@ struct Region {
     timeout: Duration,
     records: u64,
     objects: u64,
+    crashed: Option<Site>,
     /// The active packs at the time of the last crash.
     packs_at_crash: BTreeMap<PackId, Pack>,
 }
@@ -135,6 +139,7 @@ impl Region {
             timeout: Duration::from_secs(options.step_timeout),
             records: 0,
             objects: 0,
+            crashed: None,
             packs_at_crash: BTreeMap::new(),
             params,
             world,
@@ -192,14 +197,11 @@ impl Region {
                 if self.objects == 0 {
                     self.send(s3_request(Method::PUT, "/objects", Bytes::new()))?;
                 }
-                for _ in 0..objects {
-                    self.send(s3_request(
-                        Method::PUT,
-                        &object_path(self.objects),
-                        content(self.objects),
-                    ))?;
-                    self.objects += 1;
-                }
+                let numbers = self.objects..self.objects + objects;
+                self.send_all(
+                    numbers.map(|number| s3_request(Method::PUT, &object_path(number), content(number))),
+                )?;
+                self.objects += objects;
             }
             Step::Pack { packs } => self.wait_for(|region| {
                 let found = region.packs().len();
@@ -210,18 +212,24 @@ impl Region {
             Step::Verify => self.verify()?,
             Step::Wait { seconds } => run_for(&mut self.world, Duration::from_secs(seconds)),
             Step::Idle => run_for(&mut self.world, WINDOW),
-            Step::Crash { node } => self.crash(self.site(node))?,
-            Step::Restart { node } => {
-                let site = self.site(node);
+            Step::Crash { node: Some(node) } => self.crash(self.site(node))?,
+            Step::Crash { node: None } => self.crash(self.leader_with_most_shards()?)?,
+            Step::Restart => {
+                let site = self.crashed()?;
                 self.world.boot(site);
                 self.members.push(site);
             }
-            Step::Remove { node } => {
-                let site = self.site(node);
+            Step::Remove => {
+                let site = self.crashed()?;
                 self.world.set_membership(site, Membership::Spare);
                 self.change_node(site, "remove")?;
             }
-            Step::Repair { node } => self.repair(self.site(node))?,
+            Step::Repair => self.repair(self.crashed()?)?,
+            Step::Logs { level, seconds } => {
+                let logs = tracing_subscriber::fmt().with_max_level(level).without_time();
+                let _guard = tracing::subscriber::set_default(logs.with_ansi(false).finish());
+                run_for(&mut self.world, Duration::from_secs(seconds));
+            }
             Step::Request { method, path } => {
                 let body = self.request(&method, &path, String::new())?;
                 println!("{}", String::from_utf8_lossy(&body));
@@ -276,7 +284,25 @@ impl Region {
         Ok(())
     }
 
+    fn crashed(&self) -> Result<Site, &'static str> {
+        self.crashed.ok_or("no node has crashed")
+    }
+
+    /// Selects a node whose loss needs both a failover and a repair. The first node is exempt,
+    /// because it receives the requests.
+    fn leader_with_most_shards(&self) -> Result<Site, &'static str> {
+        let shards = |site: &Site| self.world.machine(*site).disk.shards.ids().len();
+        let leads = |site: &Site| {
+            let handles = self.world.handles(*site);
+            handles.is_some_and(|handles| !handles.groups.led().is_empty())
+        };
+        let leaders = self.members.iter().skip(1).copied().filter(leads);
+        let fullest = leaders.max_by_key(shards).filter(|site| shards(site) > 0);
+        fullest.ok_or("no leader has shards")
+    }
+
     fn crash(&mut self, lost: Site) -> Result<(), String> {
+        self.crashed = Some(lost);
         self.packs_at_crash = self.packs();
         let handles = self.world.handles(lost).ok_or("the node is not serving")?;
         println!("{lost} leads the partitions {:?}.", handles.groups.led().keys());
@@ -403,13 +429,18 @@ impl Region {
     }
 
     fn verify(&mut self) -> Result<(), String> {
-        for number in 0..self.objects {
-            if self.send(s3_request(Method::GET, &object_path(number), Bytes::new()))? != content(number) {
+        let reads =
+            (0..self.objects).map(|number| s3_request(Method::GET, &object_path(number), Bytes::new()));
+        for (number, found) in (0_u64..).zip(self.send_all(reads)?) {
+            if found != content(number) {
                 return Err(format!("object {number} has changed"));
             }
         }
-        for key in 0..self.records {
-            let found = self.request("GET", &record_path(key), String::new())?;
+        let reads = (0..self.records).map(|key| {
+            let request = Request::get(record_path(key)).body(Body::empty());
+            request.expect("the path is valid")
+        });
+        for (key, found) in (0_u64..).zip(self.send_all(reads)?) {
             if found != record_value(key) {
                 return Err(format!("record {key} has changed to {found:?}"));
             }
@@ -462,14 +493,39 @@ impl Region {
         self.send(request.map_err(|error| error.to_string())?)
     }
 
-    /// Sends a request to the first node, and returns the body of a successful response.
     fn send(&mut self, request: Request<Body>) -> Result<Bytes, String> {
-        let label = format!("{} {}", request.method(), request.uri());
+        Ok(self.send_all(std::iter::once(request))?.remove(0))
+    }
+
+    /// Sends requests to the first node, and returns the response bodies if all requests succeed.
+    fn send_all(&mut self, requests: impl Iterator<Item = Request<Body>>) -> Result<Vec<Bytes>, String> {
         let region = self.site(1).region;
-        match call(&mut self.world, region, request) {
-            CallResult::Responded(response) if response.status().is_success() => Ok(response.into_body()),
-            other => Err(format!("{label} failed: {other:?}")),
+        let delay = self.world.tick;
+        let mut requests = requests.peekable();
+        let mut bodies = Vec::new();
+        while requests.peek().is_some() {
+            let batch: Vec<_> = requests.by_ref().take(CONCURRENT_REQUESTS).collect();
+            let labels: Vec<_> = batch
+                .iter()
+                .map(|request| format!("{} {}", request.method(), request.uri()))
+                .collect();
+            let results = run_client_task(&mut self.world, RESPONSE_TIMEOUT * 2, move |gateway| async move {
+                let mut calls = Vec::new();
+                for request in batch {
+                    calls.push(gateway.call(region, request, delay, RESPONSE_TIMEOUT));
+                }
+                join_all(calls).await
+            });
+            for (label, result) in labels.iter().zip(results.ok_or("the client did not finish")?) {
+                match result {
+                    CallResult::Responded(response) if response.status().is_success() => {
+                        bodies.push(response.into_body());
+                    }
+                    other => return Err(format!("{label} failed: {other:?}")),
+                }
+            }
         }
+        Ok(bodies)
     }
 
     /// Waits until `check` succeeds. Returns its last error after the timeout.

@@ -36,14 +36,17 @@ pub enum Step {
     Wait { seconds: u64 },
     /// Check the limits for an idle node.
     Idle,
-    /// Kill a node, and wait until all other nodes route to new leaders.
-    Crash { node: u64 },
-    /// Start a crashed node again.
-    Restart { node: u64 },
-    /// Remove a crashed node from the region.
-    Remove { node: u64 },
-    /// Wait until all shards of a removed node have been rebuilt.
-    Repair { node: u64 },
+    /// Kill a node, and wait until all other nodes route to new leaders. The default is the leader
+    /// with the most shards.
+    Crash { node: Option<u64> },
+    /// Start the last crashed node again.
+    Restart,
+    /// Remove the last crashed node from the region.
+    Remove,
+    /// Wait until all shards of the last crashed node have been rebuilt.
+    Repair,
+    /// Print the logs of all nodes while time passes.
+    Logs { level: tracing::Level, seconds: u64 },
     /// Send a request to the first node, and print the response.
     Request { method: String, path: String },
 }
@@ -51,7 +54,7 @@ pub enum Step {
 /// Returns the script that grows a region to `nodes` nodes, and then loses a node.
 pub fn default_script(nodes: u64) -> String {
     let mut script = "volumes\nset storage pack_after_ms 400\nset storage pack_interval_ms 10000\n\
-                      list 1\nadd 1\nwrite 64\n"
+                      set storage unsharded_catalog_rows 0\nlist 1\nadd 1\nwrite 64\n"
         .to_owned();
     for size in super::sizes(nodes).filter(|size| *size < nodes) {
         let _ = write!(script, "list {size}\nadd {size}\nsettle\nidle\n");
@@ -59,7 +62,7 @@ pub fn default_script(nodes: u64) -> String {
     let _ = write!(
         script,
         "list {nodes}\nadd {}\nsettle\nadd {nodes}\nsettle\nidle\nupload {nodes}\npack {}\n\
-         crash 2\nverify\nidle\nremove 2\nsettle\nrepair 2\nverify\n",
+         crash\nverify\nidle\nremove\nsettle\nrepair\nverify\n",
         nodes - 1,
         nodes / 3
     );

@@ -101,7 +101,10 @@ define_rpcs! {
         PackRequest::Quarantine(action);
     ReleaseUpload(chunks: Vec<ChunkId>, age_ms: u64) -> RpcResult<()> =
         PackRequest::ReleaseUpload { chunks, age_ms };
-    HasMissingChunks -> RpcResult<bool> = PackRequest::HasMissingChunks;
+    HasMissingChunks(after: Option<ChunkId>) -> RpcResult<(bool, Option<ChunkId>)> =
+        PackRequest::HasMissingChunks(after);
+    HasLostStripes(slots: SlotSet, after: Option<PackId>) -> RpcResult<(bool, Option<PackId>)> =
+        PackRequest::HasLostStripes(slots, after);
 }
 
 define_rpcs! {

@@ -12,7 +12,7 @@ use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::objects::{
     ChunkId, ChunkOwner, ChunkRelease, Demand, PackChange, PackDescription, PackId, QuarantineAction, Shard,
-    ShardId, SlotQuery, Tier,
+    ShardId, SlotQuery, SlotSet, Tier,
 };
 use crate::model::partitions::PartitionSet;
 
@@ -74,8 +74,9 @@ pub enum PackRequest {
     /// Releases the chunks of an upload that started at most `age_ms` ago and has failed. Also sent
     /// before level 3 is active, to nodes that support that level.
     ReleaseUpload { chunks: Vec<ChunkId>, age_ms: u64 },
-    /// Returns whether the node's rows reference a chunk that it has yet to fetch.
-    HasMissingChunks,
+    /// Returns whether the node's rows reference a chunk that it has yet to fetch. Starts
+    /// after the cursor, and also returns the next cursor unless the scan has reached its end.
+    HasMissingChunks(Option<ChunkId>),
     /// Reads from catalog slots that include the batch with this number. The response may cover only
     /// the first queries, and has `None` for a slot of which the node has no such copy.
     ReadSlots(u64, Vec<SlotQuery>),
@@ -84,6 +85,8 @@ pub enum PackRequest {
     SyncSlots(u64),
     /// Schedules the inspection of packs.
     Hint(PackHints),
+    /// Like `HasMissingChunks`, but scans catalog slots for an active stripe with too few shards.
+    HasLostStripes(SlotSet, Option<PackId>),
 }
 
 impl PackRequest {
@@ -108,7 +111,8 @@ impl PackRequest {
             | Self::SyncSlots(_)
             | Self::Report
             | Self::Reclaimable
-            | Self::HasMissingChunks
+            | Self::HasMissingChunks(_)
+            | Self::HasLostStripes(..)
             | Self::ListShards(_)
             | Self::Quarantine(_) => true,
         }

@@ -55,7 +55,7 @@ fn earliest<T: Ord>(first: Option<T>, second: Option<T>) -> Option<T> {
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
     /// Cost per run of polling the keys that are waiting.
-    pub(super) polling: u32,
+    pub(super) polling: f64,
     /// Minimum cost per run of the patrol, which visits all keys in turn.
     pub(super) patrol_min: u32,
     /// Time in which the patrol visits all keys.
@@ -222,7 +222,7 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
         let elapsed = now - std::mem::replace(&mut self.started_at, now);
         let share = self.total_cost().max(1) as f64 * elapsed.div_duration_f64(self.pace.period);
         let patrol_budget = share.max(f64::from(self.pace.patrol_min));
-        let budget = f64::from(self.pace.polling);
+        let budget = self.pace.polling;
         let [changed, waiting, patrol] = &mut self.rotations;
         let spans = &self.spans;
         let due = spans
@@ -334,7 +334,7 @@ mod tests {
 
     const PERIOD: Duration = Duration::from_secs(1000);
     const PACE: Pace = Pace {
-        polling: 4,
+        polling: 4.0,
         patrol_min: 0,
         period: PERIOD,
     };

@@ -52,12 +52,12 @@ pub(super) struct CompactionWorker {
 
 impl CompactionWorker {
     pub(super) fn new(compactor: Compactor) -> Self {
-        // Every node responds to the surveys of all custodians, so patrols slow down like polls.
+        // Every node responds to the surveys of all custodians, so a large region has smaller budgets.
         let slowdown = poll_spacing(compactor.region.config.nodes().len())
             .as_secs_f64()
             .max(1.0);
         let pace = Pace {
-            polling: POLLED_CHUNKS,
+            polling: f64::from(POLLED_CHUNKS) / slowdown,
             patrol_min: 0,
             period: compactor.region.options.scrub_interval.mul_f64(slowdown),
         };

@@ -45,6 +45,14 @@ impl Custody {
             .max_by(|a, b| score(a).total_cmp(&score(b)))
     }
 
+    /// Returns the reachable owner that scans a whole slot. An unsharded catalog has no owners.
+    pub(super) fn scanner(&self, slot: u8) -> Option<NodeId> {
+        if self.slots.owners.is_empty() {
+            return None;
+        }
+        self.custodian(PackId(u64::from(slot) << (u64::BITS - u8::BITS)))
+    }
+
     fn owns(&self, slot: u8) -> bool {
         self.slots.owned.contains(slot)
     }
@@ -58,12 +66,10 @@ impl Custody {
 /// leader of the system partition sweeps the other slots, and all slots of an unsharded catalog.
 pub(crate) fn cold_share(region: &PackRegion) -> SlotSet {
     let custody = Custody::of(region);
-    let is_sharded = !custody.slots.owners.is_empty();
     let is_leader = region.groups.leads_group(SYSTEM_PARTITION);
     let mut share = SlotSet::default();
     for slot in 0..=u8::MAX {
-        let first = PackId(u64::from(slot) << (u64::BITS - u8::BITS));
-        let owner = is_sharded.then(|| custody.custodian(first)).flatten();
+        let owner = custody.scanner(slot);
         if owner.map_or(is_leader, |owner| owner == custody.local) {
             share.insert(slot);
         }

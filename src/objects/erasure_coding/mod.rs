@@ -37,6 +37,7 @@ pub(crate) mod catalog_share;
 mod codec;
 mod compaction_worker;
 mod compactor;
+mod completeness;
 pub(crate) mod custody;
 mod erasure_share;
 mod evidence;

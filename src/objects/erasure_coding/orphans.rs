@@ -8,10 +8,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_cluster::rpc::calls;
 use atoll_core::model::objects::{
-    Amount, Chunk, ChunkId, ChunkOwner, Pack, PackChange, PackContents, PackId, Remainder, ShardState,
-    SlotSet, Tier, UnknownKind,
+    Amount, Chunk, ChunkId, ChunkOwner, Pack, PackChange, PackContents, PackId, Remainder, SlotSet, Tier,
+    UnknownKind,
 };
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::Clock as _;
@@ -81,7 +80,7 @@ pub(crate) struct Orphans<'a> {
     erased: Option<&'a BTreeSet<ChunkOwner>>,
     /// The data that this scan has kept, although it may contain erased chunks.
     pub(crate) remainder: Mutex<Remainder>,
-    /// The result of [`Self::is_all_data_listed`] for this scan.
+    /// The result of [`PackRegion::is_all_data_listed`] for this scan.
     is_all_listed: OnceCell<bool>,
 }
 
@@ -106,32 +105,6 @@ impl<'a> Orphans<'a> {
             .backlog()
             .oldest_age_ms(self.region.clock.tick());
         Duration::from_millis(age_ms) > self.region.options.pack_interval
-    }
-
-    /// Returns whether every active stripe is readable, and no node is missing a chunk. Otherwise,
-    /// a pack with unknown contents may hold the missing data.
-    async fn is_all_data_listed(&self) -> Result<bool, RequestError> {
-        let mut after = None;
-        while let Some(mut packs) = self.region.next_page(&mut after).await? {
-            packs.retain(Pack::is_active);
-            let shards = packs.iter().flat_map(Pack::shards).copied().collect();
-            let states = self.reader.probe(shards).await;
-            for stripe in packs.iter().flat_map(|pack| &pack.stripe) {
-                let present = stripe
-                    .shards
-                    .iter()
-                    .filter(|shard| states.get(&shard.id) == Some(&ShardState::Present));
-                if present.count() < usize::from(stripe.scheme.data) {
-                    return Ok(false);
-                }
-            }
-        }
-        for node in self.region.reachable() {
-            if self.region.is_upgraded(node) && self.region.call(node, calls::HasMissingChunks).await? {
-                return Ok(false);
-            }
-        }
-        Ok(self.region.reaches_all_members())
     }
 
     /// Queries the reachable nodes. Rows on other nodes may need further chunks.
@@ -274,7 +247,7 @@ impl<'a> Orphans<'a> {
             None => {
                 !*self
                     .is_all_listed
-                    .get_or_try_init(|| self.is_all_data_listed())
+                    .get_or_try_init(|| self.region.is_all_data_listed())
                     .await?
             }
         };

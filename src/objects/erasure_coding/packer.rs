@@ -68,7 +68,7 @@ struct Scan {
 
 fn new_agenda(region: &PackRegion) -> Agenda<ChunkId, ReplicaSummary> {
     Agenda::new(Pace {
-        polling: POLLED_CHUNKS,
+        polling: f64::from(POLLED_CHUNKS),
         patrol_min: 0,
         period: region.options.scrub_interval,
     })

@@ -389,25 +389,7 @@ impl PackReader {
 
     /// Returns the states of shards. Omits the shards of holders that do not respond.
     pub async fn probe(&self, shards: Vec<Shard>) -> BTreeMap<ShardId, ShardState> {
-        self.probe_each(&shards).concat().await
-    }
-
-    /// Yields the states of shards, one holder at a time.
-    fn probe_each(
-        &self,
-        shards: &[Shard],
-    ) -> impl Stream<Item = BTreeMap<ShardId, ShardState>> + Unpin + use<'_> {
-        let reachable = self.region.reachable();
-        let mut by_node = BTreeMap::<NodeId, BTreeSet<ShardId>>::new();
-        for shard in shards.iter().filter(|shard| reachable.contains(&shard.node)) {
-            by_node.entry(shard.node).or_default().insert(shard.id);
-        }
-        let calls = by_node.into_iter().map(|(node, ids)| async move {
-            let request = calls::ProbeShards(ids.iter().copied().collect());
-            let states = self.region.call(node, request).await;
-            ids.into_iter().zip(states.unwrap_or_default()).collect()
-        });
-        calls.collect::<FuturesUnordered<_>>()
+        probe_each(&self.region, &shards).concat().await
     }
 
     /// Returns, for up to [`limits::CHUNK_PAGE_MAX`] chunks, whether a pack can supply each.
@@ -461,7 +443,7 @@ impl PackReader {
         let mut uncertain: Vec<_> = located.iter().flatten().collect();
         uncertain.retain(|location| !is_readable(&states, location));
         let shards = uncertain.iter().flat_map(|(pack, _)| pack.shards());
-        let mut responses = self.probe_each(&shards.copied().collect::<Vec<_>>());
+        let mut responses = probe_each(&self.region, &shards.copied().collect::<Vec<_>>());
         while !uncertain.is_empty()
             && let Some(response) = responses.next().await
         {
@@ -500,4 +482,22 @@ impl PackReader {
         }
         Ok(())
     }
+}
+
+/// Yields the states of shards, one holder at a time.
+pub(super) fn probe_each<'a>(
+    region: &'a PackRegion,
+    shards: &[Shard],
+) -> impl Stream<Item = BTreeMap<ShardId, ShardState>> + Unpin + use<'a> {
+    let reachable = region.reachable();
+    let mut by_node = BTreeMap::<NodeId, BTreeSet<ShardId>>::new();
+    for shard in shards.iter().filter(|shard| reachable.contains(&shard.node)) {
+        by_node.entry(shard.node).or_default().insert(shard.id);
+    }
+    let calls = by_node.into_iter().map(|(node, ids)| async move {
+        let request = calls::ProbeShards(ids.iter().copied().collect());
+        let states = region.call(node, request).await;
+        ids.into_iter().zip(states.unwrap_or_default()).collect()
+    });
+    calls.collect::<FuturesUnordered<_>>()
 }

@@ -32,6 +32,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::erasure_coding::catalog_share::{self, ShareState};
+use crate::erasure_coding::completeness::{scan_references, scan_stripes};
 use crate::erasure_coding::custody::Custody;
 use crate::erasure_coding::hints::HintQueues;
 use crate::erasure_coding::layout::Outages;
@@ -309,21 +310,13 @@ impl PackRegion {
                 }
                 calls::GetReclaimable::respond(&Ok(total))
             }
-            PackRequest::HasMissingChunks => {
-                calls::HasMissingChunks::respond(&self.has_missing_chunks().await)
+            PackRequest::HasMissingChunks(after) => {
+                calls::HasMissingChunks::respond(&scan_references(self, after).await)
+            }
+            PackRequest::HasLostStripes(slots, after) => {
+                calls::HasLostStripes::respond(&scan_stripes(self, slots, after).await)
             }
             PackRequest::Report => calls::GetStorageReport::respond(&Ok(self.report())),
-        }
-    }
-
-    async fn has_missing_chunks(&self) -> Result<bool, RequestError> {
-        let mut after = None;
-        loop {
-            let missing = self.chunks.missing_after(after).await.map_err(unavailable)?;
-            after = missing.next;
-            if after.is_none() || !missing.ids.is_empty() {
-                return Ok(!missing.ids.is_empty());
-            }
         }
     }
 

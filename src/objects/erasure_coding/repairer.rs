@@ -170,7 +170,7 @@ pub(crate) struct Repairer {
 impl Repairer {
     pub(crate) fn new(reader: Arc<PackReader>) -> Self {
         let pace = Pace {
-            polling: POLLED_STRIPES,
+            polling: f64::from(POLLED_STRIPES),
             patrol_min: SAMPLED_STRIPES,
             period: reader.region.options.scrub_interval,
         };

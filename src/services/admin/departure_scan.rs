@@ -86,6 +86,15 @@ pub(super) async fn check_page(
     })
 }
 
+/// Rotates the first `responsive` nodes, so that each page of chunks starts at a different node. Any
+/// node confirms a packed chunk, so the first two nodes would otherwise receive all queries.
+pub(super) fn rotate_for_page<T>(nodes: &mut [T], responsive: usize, page: &[ChunkId]) {
+    let count = responsive.min(nodes.len());
+    // Consecutive pages have the same leading bytes.
+    let [.., seed] = page.first().map(ChunkId::hash).unwrap_or_default();
+    nodes[..count].rotate_left(usize::from(seed) % count.max(1));
+}
+
 fn generations(survey: &DepartureSurvey) -> Vec<Option<u64>> {
     let partitions = survey.identity.partitions.ids();
     partitions
@@ -325,6 +334,19 @@ impl ChunkScan {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pages_start_at_every_responsive_node() {
+        for (responsive, expected) in [(0, 1), (3, 3), (9, 5)] {
+            let mut first = BTreeSet::new();
+            for number in 0..100_u8 {
+                let mut nodes = [0, 1, 2, 3, 4];
+                rotate_for_page(&mut nodes, responsive, &[ChunkId::in_default_scope(&[number])]);
+                first.insert(nodes[0]);
+            }
+            assert!(first.into_iter().eq(0..expected));
+        }
+    }
 
     #[test]
     fn replica_counts_only_if_it_was_present_for_every_page() {

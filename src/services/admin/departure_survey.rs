@@ -30,7 +30,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::admin::departure_scan::{CheckChunks, check_page};
+use crate::admin::departure_scan::{CheckChunks, check_page, rotate_for_page};
 use crate::admin::departures::Obstacles;
 use crate::admin::durability::Inventory;
 
@@ -286,7 +286,12 @@ impl DepartureSurvey {
     pub(super) async fn missing_in(&self, region: RegionId, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         let mut copies = BTreeMap::<ChunkId, usize>::new();
         let mut wanted = BTreeSet::new();
-        let connections = self.peers.connections(&region);
+        let mut connections = self.peers.connections(&region);
+        let links = self.peers.links();
+        let responsive = links
+            .filter(|link| link.peer().region == region && self.peers.is_responsive(link))
+            .count();
+        rotate_for_page(&mut connections, responsive, &chunks);
         let is_last_copy = self.keeps_last_copy(region);
         for connection in connections {
             if chunks.is_empty() {

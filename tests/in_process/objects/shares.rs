@@ -8,7 +8,7 @@ use atoll_core::model::durability::{Check, Intent};
 use atoll_core::model::health::Subject;
 use atoll_core::model::objects::{ChunkId, PackId, SlotSet, UnknownKind};
 use atoll_node::NodePorts;
-use atoll_runtime::env::{ColdStore as _, ColdTier};
+use atoll_runtime::env::{ColdStore as _, ColdTier, ShardStore as _};
 use atoll_storage::{CatalogSlots, MemoryCold};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -216,6 +216,30 @@ async fn divided_check_reads_the_stripes_of_all_slots() {
             calls::VerifyStripes::decode(&response).unwrap().is_ok(),
             last_reset.is_none()
         );
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "shards the catalog of a five-node region"]
+async fn every_node_detects_lost_stripes_before_deleting_unknown_packs() {
+    let cluster = Box::pin(sharded_region(&Arc::default(), "STANDARD")).await;
+    let nodes = cluster.nodes();
+    let is_listed = async |node: &ClusterNode| {
+        Box::pin(node.object_layer().packs.region.is_all_data_listed())
+            .await
+            .unwrap()
+    };
+    for node in nodes {
+        assert!(is_listed(node).await);
+    }
+    for node in nodes {
+        for id in node.disk.shards.ids() {
+            node.disk.shards.remove(id).await.unwrap();
+        }
+    }
+    for node in nodes {
+        assert!(!is_listed(node).await);
     }
     cluster.stop().await;
 }

@@ -33,6 +33,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_THROTTLE: Throttle = Throttle::new(19);
 /// Limits surveys to a third of that time while copies are missing.
 const REPAIR_THROTTLE: Throttle = Throttle::new(2);
+/// Minimum age of a survey, for each node that it covers, before it is repeated without a new failure.
+/// A survey queries every node several times, so this bounds the rate of messages (decision 0152).
+const SPACING_PER_NODE: Duration = Duration::from_millis(100);
 /// Bound on the error with which nodes date each other's losses and surveys. A survey that follows a
 /// loss more closely is repeated, because the nodes may disagree on the order.
 pub(super) const DATING_ERROR_MAX: Duration = Duration::from_secs(1);
@@ -203,8 +206,9 @@ impl DurabilityMonitor {
             .started_at
             .checked_sub(DATING_ERROR_MAX)
             .unwrap_or(survey.started_at);
+        let has_new_losses = !inventory.health_checker.losses_since(earliest_start).is_empty();
         let is_complete = survey.result.nodes.is_subset(&inventory.staying())
-            && inventory.health_checker.losses_since(earliest_start).is_empty()
+            && !has_new_losses
             && !findings.has_lost_quorum
             && !findings.has_pending_slots
             && findings.tallies.values().all(is_idle);
@@ -213,7 +217,10 @@ impl DurabilityMonitor {
         } else {
             self.repair_due
         };
-        Instant::now() >= due || shortest_uptime < survey.started_at.elapsed()
+        let age = survey.started_at.elapsed();
+        let nodes = u32::try_from(survey.result.nodes.len()).unwrap_or(u32::MAX);
+        let may_repeat = has_new_losses || age >= SPACING_PER_NODE * nodes;
+        (may_repeat && Instant::now() >= due) || shortest_uptime < age
     }
 }
 

@@ -9,6 +9,7 @@ use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::objects::{DueChunk, transfer_window};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::{ChunkError, Clock as _};
 use atoll_runtime::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use atoll_storage::NewReferences;
@@ -62,6 +63,11 @@ impl Worker for PullWorker {
             self.start_downloads();
         }
         puller.chunks.backlog().is_downloading = !self.downloads.is_empty();
+        // Until the pack catalog has arrived, every packed chunk would appear to be missing.
+        if !puller.groups.has_replica(SYSTEM_PARTITION) {
+            puller.request_scan();
+            return Ok(Next::After(RETRY_DELAY));
+        }
         let mut result = puller.find_missing(self.new_references.take()).await;
         if result.is_ok() && is_writable && self.searches.len() < SEARCHES_MAX {
             result = self.start_searches().await;

@@ -165,6 +165,7 @@ impl ChunkQueues {
     /// # Errors
     /// [`ChunkError::Store`].
     pub async fn distribute(&self) -> Result<(), ChunkError> {
+        Box::pin(self.distribute_moved()).await?;
         let mut after = None;
         loop {
             // No consumer reads an entry before its inbox entry is deleted. The consumer therefore
@@ -197,6 +198,37 @@ impl ChunkQueues {
                 return Ok(());
             }
         }
+    }
+
+    /// Empties [`ChunkQueue::Moved`]. A move does not change the region's demand, so a chunk that this
+    /// node does not store can only require a pull.
+    async fn distribute_moved(&self) -> Result<(), ChunkError> {
+        let mut cursor = Some(None);
+        while let Some(after) = cursor {
+            let mut version = self.version.lock().await;
+            let page = self.read_page(ChunkQueue::Moved, after).await?;
+            if page.ids.is_empty() {
+                break;
+            }
+            *version += 1;
+            let value = version.to_be_bytes();
+            let infos = self.chunks.describe(&page.ids).await?;
+            let mut stored = BTreeSet::<ChunkId>::new();
+            for (id, info) in page.ids.iter().zip(infos) {
+                stored.extend(info.map(|_| *id));
+            }
+            let transfer = |set: &mut WriteSet, id: &ChunkId| {
+                if stored.contains(id) {
+                    record_change(set, id);
+                } else {
+                    set.put(Family::Chunks, &ChunkQueue::Pull.key(id), &value);
+                }
+                set.delete(Family::Chunks, &ChunkQueue::Moved.key(id));
+            };
+            self.write(&page.ids, transfer).await?;
+            cursor = page.next.map(Some);
+        }
+        Ok(())
     }
 
     async fn manifests_among(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, ChunkError> {

@@ -680,3 +680,24 @@ async fn garbage_collection_examines_only_changed_chunks() {
     node.chunks.queue_unreferenced(next).await.unwrap();
     assert_eq!(queued().await.ids, [old]);
 }
+
+#[tokio::test]
+async fn moved_chunk_is_queued_only_for_pulls_unless_it_is_stored() {
+    let chunks = Fixture::new().chunks;
+    let stored = chunks
+        .stored()
+        .put(Bytes::from_static(b"a").into())
+        .await
+        .unwrap();
+    let packed = ChunkId::in_default_scope(b"b");
+    chunks
+        .queues
+        .push(ChunkQueue::Moved, &[stored, packed])
+        .await
+        .unwrap();
+    for &queue in ChunkQueue::CONSUMERS {
+        let ids = chunks.queues.page(queue, None).await.unwrap().ids;
+        assert!(ids.contains(&stored), "{queue:?}");
+        assert_eq!(ids.contains(&packed), queue == ChunkQueue::Pull, "{queue:?}");
+    }
+}

@@ -154,14 +154,41 @@ impl<'a> PackCatalog<'a> {
 
     /// Returns the pack to which a chunk's index entry points.
     pub fn locate(self, chunk: &ChunkId) -> Result<Option<(Pack, Extent)>, ReadError> {
-        let Some((id, extent)) = self.get(&keys::chunk(chunk))? else {
+        if let Source::Recent(lookups) = self.source {
+            let cached = lookups.entries.lock().get(chunk).copied();
+            // If the pack is not active, the chunk may have moved since the entry was read.
+            if let Some((id, extent)) = cached
+                && let Some(pack) = self.cached_pack(id)?.filter(Pack::is_active)
+            {
+                return Ok(Some((pack, extent)));
+            }
+        }
+        let Some((id, extent)) = self.get::<IndexEntry>(&keys::chunk(chunk))? else {
             return Ok(None);
         };
+        if let Source::Recent(lookups) = self.source {
+            lookups.entries.lock().insert(*chunk, (id, extent));
+        }
         // A slot can be ahead of this node's buffer, in which the pack is still being written.
         let pack = self
-            .pack(id)?
+            .cached_pack(id)?
             .filter(|pack| !matches!(pack.state, PackState::Writing(_)));
         Ok(pack.map(|pack| (pack, extent)))
+    }
+
+    /// Like [`Self::pack`], but reads an active record only once per [`CatalogReader::read`].
+    fn cached_pack(self, id: PackId) -> Result<Option<Pack>, ReadError> {
+        let Source::Recent(lookups) = self.source else {
+            return self.pack(id);
+        };
+        if let Some(pack) = lookups.active.lock().get(&id) {
+            return Ok(Some(pack.clone()));
+        }
+        let pack = self.pack(id)?;
+        if let Some(pack) = pack.as_ref().filter(|pack| pack.is_active()) {
+            lookups.active.lock().insert(id, pack.clone());
+        }
+        Ok(pack)
     }
 
     /// Like [`Self::locate`], for callers that continue with other chunks if a slot is unreadable.

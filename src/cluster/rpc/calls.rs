@@ -17,8 +17,9 @@ use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::cluster::{Epoch, ExposureReport, LinkUsage, Proposal, RegionVectors, Vote};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::objects::{
-    ChunkId, ChunkScope, Evidence, PackChange, PackDescription, PackId, QuarantineAction, QuarantineReport,
-    Reclaimable, Shard, ShardId, ShardState, SlotPage, SlotQuery, SlotSet, StorageReport, Tier,
+    CatalogTotals, ChunkId, ChunkScope, Evidence, PackChange, PackDescription, PackId, QuarantineAction,
+    QuarantineReport, Reclaimable, Shard, ShardId, ShardState, SlotPage, SlotQuery, SlotSet, StorageReport,
+    Tier,
 };
 use atoll_core::model::records::{RowId, Version};
 use atoll_core::model::request::Request;
@@ -95,6 +96,8 @@ define_rpcs! {
     SyncSlots(revision: u64) -> RpcResult<(SlotSet, bool)> = PackRequest::SyncSlots(revision);
     SendPackHints(hints: PackHints) -> RpcResult<()> = PackRequest::Hint(hints);
     GetStorageReport -> RpcResult<StorageReport> = PackRequest::Report;
+    CountPacks(slots: SlotSet, after: Option<PackId>) -> RpcResult<(CatalogTotals, Option<PackId>)> =
+        PackRequest::CountPacks(slots, after);
     GetReclaimable -> RpcResult<Reclaimable> = PackRequest::Reclaimable;
     GetEvidence(ids: Vec<ChunkId>) -> RpcResult<Vec<Evidence>> = PackRequest::Evidence(ids);
     ManageQuarantine(action: QuarantineAction) -> RpcResult<QuarantineReport> =

@@ -87,6 +87,9 @@ pub enum PackRequest {
     Hint(PackHints),
     /// Like `HasMissingChunks`, but scans catalog slots for an active stripe with too few shards.
     HasLostStripes(SlotSet, Option<PackId>),
+    /// Returns the totals of some of the packs in these slots that follow the cursor, and the next
+    /// cursor unless all of them have been counted.
+    CountPacks(SlotSet, Option<PackId>),
 }
 
 impl PackRequest {
@@ -110,6 +113,7 @@ impl PackRequest {
             Self::DeleteShard(_)
             | Self::SyncSlots(_)
             | Self::Report
+            | Self::CountPacks(..)
             | Self::Reclaimable
             | Self::HasMissingChunks(_)
             | Self::HasLostStripes(..)

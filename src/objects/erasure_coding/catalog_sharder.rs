@@ -13,7 +13,7 @@ use atoll_core::model::RequestError;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{NodeId, Zone};
 use atoll_core::model::objects::{
-    CatalogTotals, Coding, PackChange, QuarantineAction, ShardingState, ShardingStep, SlotSet, weighted_score,
+    Coding, PackChange, QuarantineAction, ShardingState, ShardingStep, SlotSet, weighted_score,
 };
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::Entropy;
@@ -21,6 +21,7 @@ use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use tokio::time::Instant;
 
 use crate::erasure_coding::catalog_share::assignment;
+use crate::erasure_coding::catalog_totals;
 use crate::erasure_coding::layout::{Outages, staying_nodes};
 use crate::erasure_coding::region::{PackRegion, propose_to};
 
@@ -256,8 +257,12 @@ impl Sharder {
             since.elapsed() < region.options.pack_interval * IDLE_INTERVALS
                 && *reachable == region.reachable()
         });
+        // During a pass, the buffer starts with the deletion markers of all evicted rows.
+        if !is_recent {
+            return Ok(false);
+        }
         let buffered = region.catalog(|catalog| catalog.slots().buffered_rows(1)).await?;
-        Ok(is_recent && buffered == 0 && !state.needs_recount && !state.is_rebuilding)
+        Ok(buffered == 0 && !state.needs_recount && !state.is_rebuilding)
     }
 
     async fn advance(&mut self, state: &ShardingState) -> Result<Next, RequestError> {
@@ -335,15 +340,7 @@ impl Sharder {
         let system = region.system.lock().await;
         region.catch_up().await?;
         let before = region.catalog(|catalog| catalog.totals()).await?;
-        let mut totals = CatalogTotals {
-            id: region.catalog_id().await?,
-            cold_packs: 0,
-            shards: BTreeMap::new(),
-        };
-        let mut after = None;
-        while let Some(packs) = region.next_page(&mut after).await? {
-            packs.iter().for_each(|pack| totals.add_pack(pack));
-        }
+        let totals = catalog_totals::count_all(region).await?;
         // Another node may have been the leader during the scan.
         if region.catalog(|catalog| catalog.totals()).await? != before {
             return Ok(());

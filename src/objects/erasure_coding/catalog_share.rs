@@ -25,6 +25,8 @@ use crate::erasure_coding::region::{PackRegion, TIMEOUT};
 
 /// Time after which a read first tries the other owners of a slot.
 const FAILOVER_DELAY: Duration = Duration::from_millis(250);
+/// Extends [`FAILOVER_DELAY`], so that a busy region does not send each large batch to every owner.
+const DELAY_PER_QUERY: Duration = Duration::from_millis(10);
 /// Number of slots that a node copies concurrently.
 const COPIES_MAX: usize = 8;
 /// Free space without which a node gives up its slots. Exceeds the size of any batch.
@@ -188,6 +190,7 @@ async fn query_node(
     while !queries.is_empty() {
         let count = queries.len().min(limits::CHUNK_PAGE_MAX);
         let request = calls::ReadSlots(version, queries[..count].to_vec());
+        let limit = limit + DELAY_PER_QUERY * count as u32;
         let pages = match timeout(limit, region.call(node, request)).await {
             Ok(Ok(pages)) if (1..=count).contains(&pages.len()) => pages,
             _ => break,

@@ -34,6 +34,7 @@ mod agenda;
 mod catalog_repair;
 mod catalog_sharder;
 pub(crate) mod catalog_share;
+mod catalog_totals;
 mod codec;
 mod compaction_worker;
 mod compactor;

@@ -32,6 +32,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::erasure_coding::catalog_share::{self, ShareState};
+use crate::erasure_coding::catalog_totals;
 use crate::erasure_coding::completeness::{scan_references, scan_stripes};
 use crate::erasure_coding::custody::Custody;
 use crate::erasure_coding::hints::HintQueues;
@@ -315,6 +316,9 @@ impl PackRegion {
             }
             PackRequest::HasLostStripes(slots, after) => {
                 calls::HasLostStripes::respond(&scan_stripes(self, slots, after).await)
+            }
+            PackRequest::CountPacks(slots, after) => {
+                calls::CountPacks::respond(&catalog_totals::count_page(self, slots, after).await)
             }
             PackRequest::Report => calls::GetStorageReport::respond(&Ok(self.report())),
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use atoll_cluster::metadata::Quotas;
 use atoll_cluster::state::{GroupTable, GroupView, PartitionTable};
-use atoll_core::format::keys::raft;
+use atoll_core::format::keys::{raft, staging};
 use atoll_core::model::consensus::{GroupId, Layout};
 use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
 use atoll_runtime::env::store::{Family, Store};
@@ -103,7 +103,10 @@ impl GroupPartitions {
     pub(super) fn has_data(&self, group: GroupId) -> bool {
         group.partitions().any(|partition| {
             let applied = self.store.get(Family::Raft, &raft::applied(partition));
-            self.groups.has_replica(partition) || applied.is_ok_and(|applied| applied.is_some())
+            let staged = self.store.get(Family::Staging, &staging::progress(partition));
+            self.groups.has_replica(partition)
+                || matches!(applied, Ok(Some(_)))
+                || matches!(staged, Ok(Some(_)))
         })
     }
 

@@ -73,6 +73,13 @@ impl RaftLogRetention {
         );
     }
 
+    /// Restarts the expiry of the pin of `member`, if there is a pin.
+    pub(super) fn renew(&self, member: MemberId) {
+        if let Some(pin) = self.pins.lock().get_mut(&member) {
+            pin.idle_rounds = 0;
+        }
+    }
+
     /// Advances or releases each pin, and returns the lowest pinned index.
     fn update_pins(&self, log: &LogProgress) -> Option<u64> {
         let mut pins = self.pins.lock();
@@ -238,6 +245,16 @@ mod tests {
             assert_eq!(retention.purge_through(&log(100, 40), 0), Some(40));
         }
         assert_eq!(retention.purge_through(&log(100, 40), 0), Some(90));
+    }
+
+    #[test]
+    fn renewed_pin_outlasts_a_long_installation() {
+        let retention = retention(10, 1);
+        retention.pin(member("b"), 30);
+        for _ in 0..2 * PIN_IDLE_ROUNDS_MAX {
+            retention.renew(member("b"));
+            assert_eq!(retention.purge_through(&log(100, 0), 0), Some(30));
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ use atoll_runtime::env::store::Store;
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::partition::{SnapshotSource, read_checkpoint, read_position};
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::commit_tracker::CommitTracker;
 use super::ports::{GroupNetwork, GroupRpcError, TRANSFER_TIMEOUT, rpc_error};
@@ -141,10 +142,17 @@ impl SnapshotSender {
     }
 
     async fn call(&self, member: MemberId, request: GroupRequest) -> Result<GroupResponse, GroupRpcError> {
+        let started = Instant::now();
         let response = self
             .network
-            .send_rpc(member, self.group, request, TRANSFER_TIMEOUT);
-        response.await
+            .send_rpc(member, self.group, request, TRANSFER_TIMEOUT)
+            .await;
+        // Installing a large partition blocks requests for longer than their timeout. If the pin
+        // expired meanwhile, the checkpoint would move, and the transfer would start over forever.
+        if started.elapsed() >= TRANSFER_TIMEOUT / 2 {
+            self.retention.renew(member);
+        }
+        response
     }
 }
 

@@ -9,14 +9,16 @@ use std::sync::{Arc, Weak};
 use atoll_core::format::keys::{KeyRange, packs as keys};
 use atoll_core::format::packs::encode;
 use atoll_core::inject_bug;
-use atoll_core::model::objects::{PackChange, ShardingState, SlotPage, SlotQuery, SlotSet};
+use atoll_core::model::objects::{
+    ChunkId, Pack, PackChange, PackId, ShardingState, SlotPage, SlotQuery, SlotSet,
+};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::{Family, StoreError, WriteSet};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::PackCatalog;
 use super::slots::{CatalogSlots, is_unfinished, read_page};
+use super::{IndexEntry, PackCatalog};
 use crate::database::Database;
 use crate::partition::ReadError;
 
@@ -45,6 +47,10 @@ pub(crate) struct Lookups {
     pub(super) pending: Mutex<BTreeSet<SlotQuery>>,
     /// The queries for which no owner has returned a result.
     failed: BTreeSet<SlotQuery>,
+    /// The index entries that [`PackCatalog::locate`] has read. Each round needs them again.
+    pub(super) entries: Mutex<BTreeMap<ChunkId, IndexEntry>>,
+    /// The active packs to which `entries` point.
+    pub(super) active: Mutex<BTreeMap<PackId, Pack>>,
 }
 
 /// The origin of the rows that are not in the buffer.

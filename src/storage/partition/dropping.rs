@@ -13,7 +13,7 @@
 
 use atoll_core::format::keys::raft::{self, RaftEntryKey};
 use atoll_core::format::keys::staging::Staged;
-use atoll_core::format::keys::{ConflictLogKey, NameKey, RowKey, lifecycle, purge, search};
+use atoll_core::format::keys::{ChunkQueue, ConflictLogKey, NameKey, RowKey, lifecycle, purge, search};
 use atoll_core::format::raft::{
     StoredDrop, StoredLogId, StoredVote, decode_drop, decode_entry, decode_log_id, decode_vote, encode_drop,
     encode_vote,
@@ -49,12 +49,14 @@ pub(super) struct Removal {
     /// Size of the rows that the last step deletes.
     row_bytes: u64,
     is_done: bool,
+    /// The queue that receives the chunks of the rows.
+    inbox: ChunkQueue,
     /// Whether the chunks of the rows are released instead of quarantined.
     pub(super) releases_chunks: bool,
 }
 
 impl Removal {
-    pub(super) fn new(partition: PartitionId) -> Self {
+    pub(super) fn new(partition: PartitionId, inbox: ChunkQueue) -> Self {
         Self {
             partition,
             search_from: Some(Vec::new()),
@@ -62,6 +64,7 @@ impl Removal {
             conflict_log: RangePager::new(ConflictLogKey::full_range()),
             row_bytes: 0,
             is_done: false,
+            inbox,
             releases_chunks: false,
         }
     }
@@ -88,7 +91,7 @@ impl Removal {
                 self.row_bytes += (bytes.len() + row.len()) as u64;
                 let key = RowKey::decode(&bytes)?;
                 let row = decode_if_has_chunks(&key, &row);
-                update_references(&mut set, key.partition, &bytes, row.as_ref(), None);
+                update_references(&mut set, key.partition, &bytes, row.as_ref(), None, self.inbox);
                 if self.releases_chunks {
                     release(&mut set, &key.row, row.iter().flat_map(chunks_of));
                 }
@@ -190,7 +193,10 @@ impl ReplicaDrop {
 
     /// Resumes a drop whose markers have already been written.
     fn resume(group: GroupId, last: Option<StoredLogId>) -> Self {
-        let removals = group.partitions().map(Removal::new).collect();
+        let removals = group
+            .partitions()
+            .map(|partition| Removal::new(partition, ChunkQueue::Moved))
+            .collect();
         Self { last, removals }
     }
 

@@ -1,7 +1,7 @@
 //! The node-local index of references from rows to chunks, written atomically with the rows. Chunk
 //! maintenance uses it to distinguish live chunks from garbage.
 
-use atoll_core::format::keys::{ReferenceKey, Referrer, RowKey, Unconfirmed, chunks};
+use atoll_core::format::keys::{ChunkQueue, ReferenceKey, Referrer, RowKey, Unconfirmed, chunks};
 use atoll_core::format::values;
 use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
@@ -16,13 +16,15 @@ use crate::partition::rows::{ReadError, StoredRows};
 
 /// Updates the index for a row that changes from `before` to `after`, and returns the newly
 /// referenced chunks. Applies only to types that [have
-/// chunks](atoll_core::model::records::RecordType::has_chunks).
+/// chunks](atoll_core::model::records::RecordType::has_chunks). The changed chunks are added to
+/// `inbox`, which is [`ChunkQueue::Inbox`] or [`ChunkQueue::Moved`].
 pub(super) fn update_references(
     set: &mut WriteSet,
     partition: PartitionId,
     row_key: &[u8],
     before: Option<&Row>,
     after: Option<&Row>,
+    inbox: ChunkQueue,
 ) -> Vec<ChunkId> {
     let [old_versions, versions] = [before, after].map(|row| row.map(chunked_versions).unwrap_or_default());
     for &(hlc, dot) in old_versions.keys() {
@@ -45,7 +47,12 @@ pub(super) fn update_references(
     }
     let [before, after] = [before, after].map(|row| row.map(chunks_of).unwrap_or_default());
     for chunk in before.symmetric_difference(&after) {
-        record_change(set, chunk);
+        if old_manifests.contains(chunk) || manifests.contains(chunk) {
+            // This node may store the listed chunks even if the manifest is missing.
+            record_change(set, chunk);
+        } else {
+            set.put(Family::Chunks, &inbox.key(chunk), &[]);
+        }
     }
     for chunk in before.difference(&after) {
         set.delete(Family::References, &ReferenceKey::for_row(chunk, row_key));

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_core::format::keys::digest::{DigestKey, encode_sum};
-use atoll_core::format::keys::{NameKey, RowKey, UsageKey};
+use atoll_core::format::keys::{ChunkQueue, NameKey, RowKey, UsageKey};
 use atoll_core::format::values;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::namespaces::usage::{Growth, NamespaceUsage, Usage, UsageChanges};
@@ -76,6 +76,7 @@ impl<'a> RowWriter<'a> {
                     &key,
                     before.as_ref(),
                     after.as_ref(),
+                    ChunkQueue::Inbox,
                 ));
             }
             let encoded = after.as_ref().map(values::encode_row);

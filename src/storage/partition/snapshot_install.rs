@@ -13,7 +13,7 @@
 //! them.
 
 use atoll_core::format::keys::staging::Staged;
-use atoll_core::format::keys::{Referrer, RowKey};
+use atoll_core::format::keys::{ChunkQueue, Referrer, RowKey, raft};
 use atoll_core::format::snapshot::Section;
 use atoll_core::format::values::decode_row;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
@@ -70,7 +70,14 @@ fn has_all_local_changes(store: &dyn Store, partition: PartitionId) -> Result<bo
 
 /// Runs all installation steps. The installation marker must already be written.
 pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
-    let mut removal = Removal::new(partition);
+    // A replica that has only lagged receives actual changes through the snapshot.
+    let is_new = store.get(Family::Raft, &raft::applied(partition))?.is_none();
+    let inbox = if is_new {
+        ChunkQueue::Moved
+    } else {
+        ChunkQueue::Inbox
+    };
+    let mut removal = Removal::new(partition, ChunkQueue::Inbox);
     removal.releases_chunks = has_all_local_changes(store, partition)?;
     while let Some(set) = removal.step(store)? {
         store.write(&[set], Durability::Deferred)?;
@@ -83,7 +90,7 @@ pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), S
             let id = RowKey::decode(&record.key)?.row;
             let row = decode_row(id.record.record_type, &record.value).ok();
             PurgeEntries::for_row(partition, &id, row.as_ref()).write(&mut set, &PurgeEntries::default());
-            for chunk in update_references(&mut set, partition, &record.key, None, row.as_ref()) {
+            for chunk in update_references(&mut set, partition, &record.key, None, row.as_ref(), inbox) {
                 set.delete(Family::References, &reference_key(chunk, Referrer::Unreferenced));
             }
         }

@@ -146,9 +146,10 @@ impl Reader<'_> {
         let codec = &self.codec;
         let values = keys.iter().map(|key| {
             let stored = codec.encode_key(family, key);
+            // Without the block cache, every key would load a filter, an index and a data block.
             let read = self
                 .snapshot
-                .get_pinned_cf_opt(column, stored, uncached_read_options());
+                .get_pinned_cf_opt(column, stored, ReadOptions::default());
             codec.decode_read(family, key, read)
         });
         values.collect()
@@ -171,7 +172,7 @@ impl Reader<'_> {
     }
 }
 
-/// Returns read options that do not populate the block cache, so that one-off reads do not evict
+/// Returns read options that do not populate the block cache, so that one-off scans do not evict
 /// blocks that clients need.
 fn uncached_read_options() -> ReadOptions {
     let mut options = ReadOptions::default();

@@ -22,6 +22,8 @@ pub enum ChunkQueue {
     Census = 0x33,
     /// Chunks that may have to be packed, or whose packs may have to change.
     Packs = 0x34,
+    /// Like `Inbox`, for references that have only moved between nodes with their partition.
+    Moved = 0x35,
 }
 
 impl ChunkQueue {

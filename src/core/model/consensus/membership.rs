@@ -206,6 +206,19 @@ impl MembershipPlan {
             return MembershipStep::None;
         }
         let holders = self.replicas(group.group);
+        // Stop copying the group to learners that only an earlier plan needed. The members of the
+        // region group leave last, because they define the region.
+        let learners = group
+            .nodes
+            .keys()
+            .copied()
+            .filter(|member| !group.voters.contains(*member));
+        let obsolete: BTreeSet<MemberId> = learners
+            .filter(|member| *member != local && !holders.contains(member) && !is_caught_up(*member))
+            .collect();
+        if !obsolete.is_empty() && group.group != REGION_GROUP && !group.voters.is_joint() {
+            return MembershipStep::Remove(obsolete);
+        }
         let missing: BTreeSet<MemberId> = holders
             .iter()
             .copied()

@@ -206,6 +206,19 @@ fn learner_is_promoted_only_after_catching_up() {
 }
 
 #[test]
+fn learner_of_an_earlier_plan_is_removed_before_it_catches_up() {
+    let plan = plan(&active(&["a", "b", "c", "d"]), 3);
+    let elsewhere = |id: &GroupId| !plan.replicas(*id).contains(&member("d"));
+    let mut group = group(layout().groups().find(elsewhere).unwrap(), &["a"]);
+    apply(
+        &mut group,
+        &MembershipStep::AddLearners(["b", "d"].map(member).into()),
+    );
+    let step = plan.next_step(member("a"), &group, |_| false);
+    assert_eq!(step, MembershipStep::Remove([member("d")].into()));
+}
+
+#[test]
 fn new_leader_completes_joint_consensus() {
     let plan = plan(&active(&["a", "b", "c"]), 3);
     let mut group = group(REGION_GROUP, &["a", "b", "c"]);

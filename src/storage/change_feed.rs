@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_core::format::packs::decode;
 use atoll_core::model::objects::{ChunkId, PackChange, PackId};
 use parking_lot::Mutex;
 
@@ -73,12 +74,28 @@ pub struct ChangeFeed {
     pub replicas: ChangeSet<ChunkId>,
     /// Packs whose catalog record may have changed.
     pub packs: ChangeSet<PackId>,
+    /// Active packs of which only the shards have changed. Their chunks need no survey.
+    pub stripes: ChangeSet<PackId>,
+}
+
+fn changes_only_shards(change: &PackChange) -> bool {
+    match change {
+        PackChange::Put(pack, contents) => pack.is_active() && contents.is_empty(),
+        PackChange::Resolved { change, .. } => {
+            decode::<PackChange>(change).is_ok_and(|inner| changes_only_shards(&inner))
+        }
+        _ => false,
+    }
 }
 
 impl ChangeFeed {
     /// Records a change that has been applied to the catalog.
     pub fn on_pack_change(&self, change: &PackChange) {
-        self.packs.extend(change.pack());
+        if changes_only_shards(change) {
+            self.stripes.extend(change.pack());
+        } else {
+            self.packs.extend(change.pack());
+        }
         if matches!(change, PackChange::Discard { .. }) {
             self.packs.mark_uncertain();
         }

@@ -14,7 +14,7 @@ use atoll_core::model::records::rows::{ObjectSummary, Row, chunked_versions, man
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
 
-use crate::chunk_references::{all_needed_by, reference_key};
+use crate::chunk_references::{all_needed_by, only_rows, reference_key};
 use crate::database::continue_if;
 use crate::pack_catalog::{PackCatalog, PackLookup};
 use crate::partition::{ObjectRowReader, ReadError, StoredRows, read_value, scan};
@@ -33,7 +33,16 @@ impl DemandReader<'_> {
     /// Returns the demand of this node's rows. Only the rows of `led` count toward
     /// [`Demand::rows`].
     pub fn demand(self, chunk: &ChunkId, led: &PartitionSet) -> Result<Demand, ReadError> {
-        let rows = all_needed_by(self.store, chunk, ROWS_MAX)?;
+        self.demand_of(all_needed_by(self.store, chunk, ROWS_MAX)?, chunk, led)
+    }
+
+    /// Like [`Self::demand`], but returns `None` if the chunk may have a release record or a manifest.
+    pub fn direct_demand(self, chunk: &ChunkId, led: &PartitionSet) -> Result<Option<Demand>, ReadError> {
+        let rows = only_rows(self.store, chunk, ROWS_MAX)?;
+        rows.map(|rows| self.demand_of(rows, chunk, led)).transpose()
+    }
+
+    fn demand_of(self, rows: Vec<RowKey>, chunk: &ChunkId, led: &PartitionSet) -> Result<Demand, ReadError> {
         let mut demand = Demand {
             tier: (rows.len() == ROWS_MAX).then_some(Tier::Hot),
             accessed_at: self.accessed_at(chunk)?,
@@ -82,6 +91,10 @@ impl DemandReader<'_> {
     pub(crate) fn is_covered(self, catalog: PackCatalog<'_>, chunk: &ChunkId) -> Result<bool, ReadError> {
         match catalog.find(chunk)? {
             PackLookup::Packed(pack) if pack.is_active() => {
+                // A hot pack meets every demand except that for a manifest, so the rows do not matter.
+                if pack.tier == Tier::Hot && !may_be_manifest(self.store, chunk)? {
+                    return Ok(true);
+                }
                 Ok(self.demand(chunk, &PartitionSet::default())?.is_met_by(pack.tier))
             }
             _ => Ok(false),
@@ -154,6 +167,18 @@ fn is_confirmed(store: &dyn Store, key: &RowKey, chunk: &ChunkId) -> Result<bool
 pub(super) fn is_expanded(store: &dyn Store, manifest: ChunkId) -> Result<bool, ReadError> {
     let key = reference_key(manifest, Referrer::Manifest(manifest));
     Ok(store.get(Family::References, &key)?.is_some())
+}
+
+/// Returns `false` only if no row on this node references `chunk` as a manifest. Such a row has a
+/// marker until the manifest is expanded, so the marker must be read first.
+fn may_be_manifest(store: &dyn Store, chunk: &ChunkId) -> Result<bool, ReadError> {
+    let markers = KeyRange::from_prefix(keys::unexpanded(chunk, &[]));
+    let mut has_marker = false;
+    scan(store, Family::Chunks, &markers, |_, _| {
+        has_marker = true;
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(has_marker || is_expanded(store, *chunk)?)
 }
 
 /// Manifests that have not arrived, each with the partition of a row that references it.

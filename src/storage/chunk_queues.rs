@@ -17,6 +17,7 @@ use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 use atoll_runtime::env::{ChunkError, ChunkStore};
+use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -294,13 +295,22 @@ impl ChunkQueues {
         ids: &[ChunkId],
         change: impl Fn(&mut WriteSet, &ChunkId),
     ) -> Result<(), ChunkError> {
-        let mut set = WriteSet::new();
-        for (index, id) in ids.iter().enumerate() {
-            change(&mut set, id);
-            if index + 1 == ids.len() || set.size_bytes() >= limits::TRIM_BYTES_MAX * 7 / 8 {
-                self.database
-                    .commit(std::mem::take(&mut set), Durability::Deferred)
-                    .await?;
+        for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
+            // The sets of a page share a commit. On a busy node, each commit waits for an fsync.
+            let mut submitted = Vec::new();
+            let mut set = WriteSet::new();
+            for (index, id) in page.iter().enumerate() {
+                change(&mut set, id);
+                if index + 1 == page.len() || set.size_bytes() >= limits::TRIM_BYTES_MAX * 7 / 8 {
+                    submitted.push(
+                        self.database
+                            .submit(std::mem::take(&mut set), Durability::Deferred),
+                    );
+                }
+            }
+            // Even after a failure, no set may be pending when the caller releases its lock.
+            for written in join_all(submitted).await {
+                written.unwrap_or(Err(StoreError::Closed))?;
             }
         }
         Ok(())

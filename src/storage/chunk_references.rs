@@ -262,6 +262,28 @@ pub(super) fn needed_by(store: &dyn Store, chunk: &ChunkId) -> Result<Option<Row
     needed
 }
 
+/// Returns the rows that reference a chunk, if the index has at most `limit` rows and no other entry
+/// for the chunk.
+pub(super) fn only_rows(
+    store: &dyn Store,
+    chunk: &ChunkId,
+    limit: usize,
+) -> Result<Option<Vec<RowKey>>, StoreError> {
+    let mut rows = Vec::new();
+    let mut is_complete = true;
+    visit_referrers(store, chunk, |referrer, _| match referrer {
+        Some(Referrer::Row(row)) if rows.len() < limit => {
+            rows.push(row);
+            ControlFlow::Continue(())
+        }
+        _ => {
+            is_complete = false;
+            ControlFlow::Break(())
+        }
+    })?;
+    Ok(is_complete.then_some(rows))
+}
+
 /// Returns up to `limit` rows that reference the chunk directly or through a manifest.
 pub(super) fn all_needed_by(
     store: &dyn Store,

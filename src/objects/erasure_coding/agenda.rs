@@ -70,17 +70,31 @@ pub(super) enum Step<K> {
     Page(Option<K>),
 }
 
-#[derive(Default)]
-struct Span<S> {
+struct Span<K, S> {
     summary: S,
+    /// The key that the summary counts, if there is exactly one.
+    sole_key: Option<K>,
     cost: u64,
     due: Option<Instant>,
     is_changed: bool,
     is_waiting: bool,
 }
 
+impl<K, S: Default> Default for Span<K, S> {
+    fn default() -> Self {
+        Self {
+            summary: S::default(),
+            sole_key: None,
+            cost: 0,
+            due: None,
+            is_changed: false,
+            is_waiting: false,
+        }
+    }
+}
+
 /// Spans by their exclusive lower bound. The first bound is always `None`.
-type Spans<K, S> = BTreeMap<Option<K>, Span<S>>;
+type Spans<K, S> = BTreeMap<Option<K>, Span<K, S>>;
 
 /// Selects spans in round-robin order at a limited rate.
 struct Rotation<K> {
@@ -94,7 +108,7 @@ impl<K: Ord + Copy> Rotation<K> {
         &mut self,
         spans: &Spans<K, S>,
         budget: f64,
-        filter: fn(&Span<S>) -> bool,
+        filter: fn(&Span<K, S>) -> bool,
     ) -> Vec<Option<K>> {
         self.debt -= budget;
         let following = spans.range((Bound::Excluded(self.last), Bound::Unbounded));
@@ -149,15 +163,37 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
         preceding.and_then(|(start, _)| *start)
     }
 
-    fn span_of(&mut self, key: K) -> &mut Span<S> {
+    fn span_of(&mut self, key: K) -> &mut Span<K, S> {
         let start = self.start_of(key);
         self.spans.entry(start).or_default()
+    }
+
+    /// Splits a span that counts one key other than `key`, so that a recount skips that neighbor.
+    fn separate(&mut self, key: K) {
+        if self.spans.len() >= 2 * SPANS_MAX || self.is_selected(key) {
+            return;
+        }
+        let lower = self.span_of(key);
+        let Some(neighbor) = lower.sole_key.filter(|neighbor| *neighbor != key) else {
+            return;
+        };
+        let mut upper = Span {
+            due: lower.due,
+            is_changed: lower.is_changed,
+            is_waiting: lower.is_waiting,
+            ..Span::default()
+        };
+        if key < neighbor {
+            std::mem::swap(lower, &mut upper);
+        }
+        self.spans.insert(Some(key.min(neighbor)), upper);
     }
 
     /// Visits a changed key in the next run.
     pub(super) fn push(&mut self, key: K) {
         if self.queue.len() < KEYS_MAX {
             self.queue.insert(key);
+            self.separate(key);
             self.span_of(key).is_changed = true;
         } else {
             self.recount(key);
@@ -166,6 +202,7 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
 
     /// Like [`Self::push`], but updates the total regardless of the budget.
     pub(super) fn recount(&mut self, key: K) {
+        self.separate(key);
         self.selected.insert(self.start_of(key));
     }
 
@@ -269,6 +306,7 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
             span.is_waiting |= visit.is_waiting;
             if matches!(step, Step::Page(_)) {
                 span.summary = visit.summary;
+                span.sole_key = Some(key);
                 span.cost = visit.cost.max(1);
                 self.spans.entry(Some(key)).or_default();
             }
@@ -298,7 +336,7 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
     /// Merges neighbors until any two of them together exceed twice the average cost of a span.
     fn merge_spans(&mut self) {
         let cost_max = 2 * self.total_cost() / SPANS_MAX as u64;
-        let mut merged: Vec<(Option<K>, Span<S>)> = Vec::new();
+        let mut merged: Vec<(Option<K>, Span<K, S>)> = Vec::new();
         for (start, span) in std::mem::take(&mut self.spans) {
             if let Some((previous_start, previous)) = merged.last_mut()
                 && (previous.cost.min(span.cost) == 0 || previous.cost + span.cost <= cost_max)
@@ -306,6 +344,11 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
                 && !self.selected.contains(&*previous_start)
             {
                 previous.summary.add(&span.summary);
+                previous.sole_key = match (previous.cost, span.cost) {
+                    (0, _) => span.sole_key,
+                    (_, 0) => previous.sole_key,
+                    _ => None,
+                };
                 previous.cost += span.cost;
                 previous.due = earliest(previous.due, span.due);
                 previous.is_changed |= span.is_changed;
@@ -393,6 +436,20 @@ mod tests {
         }
         assert!(run(&mut agenda, &stored).0.is_superset(&added));
         assert_eq!(run(&mut agenda, &stored).1, stored.len());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_keys_do_not_cause_visits_of_their_neighbors() {
+        let mut stored: BTreeSet<u32> = BTreeSet::from([10, 20]);
+        let mut agenda = Agenda::new(PACE);
+        run(&mut agenda, &stored);
+        for added in [[5, 7], [15, 12], [25, 30]] {
+            for key in added {
+                stored.insert(key);
+                agenda.push(key);
+            }
+            assert_eq!(run(&mut agenda, &stored), (BTreeSet::from(added), stored.len()));
+        }
     }
 
     #[tokio::test(start_paused = true)]

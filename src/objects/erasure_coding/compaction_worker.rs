@@ -26,8 +26,8 @@ const URGENT_INTERVAL: Duration = Duration::from_secs(2);
 const URGENT_THROTTLE: Throttle = Throttle::new(4);
 /// Number of chunks in waiting packs that a run surveys.
 const POLLED_CHUNKS: u32 = 4096;
-/// Number of pack intervals after which a changed pack is inspected again. A pack that another node
-/// wrote concurrently may have taken over its chunks, which causes no hint.
+/// Number of pack intervals after which the index entries of a changed pack are checked. A pack that
+/// another node wrote concurrently may have taken over its chunks, which causes no hint.
 const FOLLOW_UP_INTERVALS: u32 = 5;
 
 type Visits = BTreeMap<PackId, Visit<PackSummary>>;
@@ -43,6 +43,8 @@ fn has_obsolete_scheme(pack: &Pack, layout: &RegionLayout) -> bool {
 pub(super) struct CompactionWorker {
     compactor: Compactor,
     agenda: Agenda<PackId, PackSummary>,
+    /// The packs that changed in the last [`FOLLOW_UP_INTERVALS`], and when to check each of them.
+    follow_ups: BTreeMap<PackId, Instant>,
     view: Option<RegionView>,
     /// The nodes that were low on space in the last run.
     low_nodes: BTreeSet<NodeId>,
@@ -64,9 +66,24 @@ impl CompactionWorker {
         Self {
             compactor,
             agenda: Agenda::new(pace),
+            follow_ups: BTreeMap::new(),
             view: None,
             low_nodes: BTreeSet::new(),
             error: None,
+        }
+    }
+
+    /// Adds the recently changed packs to the agenda if other packs have taken over any chunks.
+    async fn follow_up(&mut self) {
+        let now = Instant::now();
+        let mut due = self.follow_ups.clone();
+        due.retain(|_, at| *at <= now);
+        for id in due.into_keys() {
+            let listing = pack_usage::contents(&self.compactor.region, id).await;
+            if !listing.is_ok_and(|listing| listing.is_fully_indexed()) {
+                self.agenda.push(id);
+            }
+            self.follow_ups.remove(&id);
         }
     }
 
@@ -93,9 +110,10 @@ impl CompactionWorker {
         } else if changed.is_uncertain {
             agenda.poll_all();
         }
+        let follow_up_at = Instant::now() + region.options.pack_interval * FOLLOW_UP_INTERVALS;
         for id in rewritten.keys {
             agenda.push(id);
-            agenda.schedule(id, region.options.pack_interval * FOLLOW_UP_INTERVALS);
+            self.follow_ups.insert(id, follow_up_at);
         }
         let mut foreign = Vec::new();
         for id in changed.keys {
@@ -192,6 +210,7 @@ impl CompactionWorker {
         let view = RegionView::new(&region, &reports, &scan.layout);
         let custody = view.custody.clone();
         self.error = None;
+        Box::pin(self.follow_up()).await;
         Box::pin(self.plan(view, &scan)).await?;
         let mut done = 0;
         while let Some(batch) = PackBatch::load(&region, &self.agenda).await? {

@@ -171,6 +171,12 @@ impl HintRouter {
                 queue.mark_overflowed();
             }
         }
+        let mut moved = region.chunks.changes.stripes.take();
+        moved.keys.retain(|id| self.custody.is_local(*id));
+        queues.to_probe.extend(moved.keys);
+        if moved.has_overflowed {
+            queues.to_probe.mark_overflowed();
+        }
         for (writer, id) in queues.unfinished.take().keys {
             self.outbox(writer).add_changed(id);
         }

@@ -66,6 +66,12 @@ pub(super) struct PackListing {
     pub(super) indexed: PackContents,
 }
 
+impl PackListing {
+    pub(super) fn is_fully_indexed(&self) -> bool {
+        self.indexed.len() == self.all.len()
+    }
+}
+
 /// Returns all chunks of a pack, and the chunks for which it is the indexed location.
 pub(super) async fn contents(region: &PackRegion, id: PackId) -> Result<PackListing, RequestError> {
     let read = region.catalog(move |catalog| {

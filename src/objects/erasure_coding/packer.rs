@@ -11,7 +11,7 @@ use atoll_core::model::objects::{
 };
 use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::{RequestError, limits};
-use atoll_runtime::env::Clock as _;
+use atoll_runtime::env::{ChunkUsage, Clock as _};
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use tokio::time::Instant;
 
@@ -61,9 +61,16 @@ struct Scan {
     settled: Vec<SettledChunk>,
     /// Whether hot stripes would take as much space as replicas. Loaded on demand.
     is_mirror: Option<bool>,
-    has_worked: bool,
+    has_packed: bool,
+    has_released: bool,
     /// The last failure to write a pack. The scan continues, so that replicas are still released.
     error: Option<RequestError>,
+}
+
+/// Returns the space in segment files that removed chunks still occupy.
+fn fragmented_bytes(usage: &ChunkUsage) -> u64 {
+    let live_bytes = usage.bytes + usage.chunks * limits::CHUNK_OVERHEAD_BYTES;
+    usage.disk_bytes.saturating_sub(live_bytes)
 }
 
 fn new_agenda(region: &PackRegion) -> Agenda<ChunkId, ReplicaSummary> {
@@ -210,7 +217,7 @@ impl Packer {
             // Refresh the catalog: the pack may have been retired and surveyed before these rows
             // arrived.
             region.catch_up().await?;
-            scan.has_worked |= region
+            scan.has_released |= region
                 .chunks
                 .release(&covered, settle_time)
                 .await
@@ -269,7 +276,7 @@ impl Packer {
         scan.queue
             .retain(|batch| overdue.contains(&batch[0].id) || size(batch) >= BATCH_BYTES_MIN);
         match self.write(&mut scan.queue).await {
-            Ok(has_written) => scan.has_worked |= has_written,
+            Ok(has_written) => scan.has_packed |= has_written,
             Err(error) => scan.error = Some(error),
         }
     }
@@ -293,12 +300,7 @@ impl Packer {
         }
         let region = &self.region;
         let changed = region.chunks.changes.replicas.take();
-        let led: PartitionSet = region
-            .identity
-            .partitions
-            .ids()
-            .filter(|id| region.groups.leads_group(*id))
-            .collect();
+        let led = region.led_partitions();
         let disks: Vec<DiskState> = region.shards.disks().iter().map(|disk| disk.state).collect();
         let view = (led, disks);
         let is_outdated = changed.is_uncertain || view != self.view;
@@ -329,7 +331,8 @@ impl Packer {
             queue: self.writer.new_queue().await,
             settled: Vec::new(),
             is_mirror: None,
-            has_worked: false,
+            has_packed: false,
+            has_released: false,
             error: None,
         };
         Box::pin(self.plan(&mut scan)).await?;
@@ -362,16 +365,21 @@ impl Packer {
         self.flush(&mut scan).await;
         let mut total = self.agenda.finish_run();
         self.has_mirrored = total.has_mirrored;
-        while scan.has_worked && stored.compact().await.map_err(unavailable)? > 0 {}
+        // The next run releases the replicas that this run has packed, so moving them would be wasted.
+        let should_compact = if scan.has_packed {
+            fragmented_bytes(&stored.usage()) >= limits::CHUNK_SEGMENT_BYTES
+        } else {
+            scan.has_released
+        };
+        while should_compact && stored.compact().await.map_err(unavailable)? > 0 {}
         let usage = stored.usage();
         total.usage.physical = usage.disk_bytes;
-        let live_bytes = usage.bytes + usage.chunks * limits::CHUNK_OVERHEAD_BYTES;
-        total.reclaimable.fragmented_bytes = usage.disk_bytes.saturating_sub(live_bytes);
+        total.reclaimable.fragmented_bytes = fragmented_bytes(&usage);
         *region.stats.reclaimable_replicas.lock() = total.reclaimable;
         let mut tally = region.stats.tally.lock();
         tally.replicated = total.usage;
         tally.unpacked_bytes = total.pending_bytes;
-        scan.error.map_or(Ok(scan.has_worked), Err)
+        scan.error.map_or(Ok(scan.has_packed || scan.has_released), Err)
     }
 }
 

@@ -480,14 +480,14 @@ impl PackRegion {
         members.all(|node| reachable.contains(&node))
     }
 
+    pub(super) fn led_partitions(&self) -> PartitionSet {
+        let partitions = self.identity.partitions.ids();
+        partitions.filter(|id| self.groups.leads_group(*id)).collect()
+    }
+
     /// Returns the demand of this node's rows for each chunk.
     pub(crate) async fn demands(&self, ids: Vec<ChunkId>) -> Result<Vec<Demand>, RequestError> {
-        let led: PartitionSet = self
-            .identity
-            .partitions
-            .ids()
-            .filter(|id| self.groups.leads_group(*id))
-            .collect();
+        let led = self.led_partitions();
         let now = self.clock.now();
         let read = self.database.run(move |store| {
             let reader = DemandReader { store, now };

@@ -9,7 +9,9 @@ use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{ChunkId, ChunkOwner, ChunkRelease, Demand};
 use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::wait::RetryPolicy;
+use atoll_storage::DemandReader;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
@@ -59,9 +61,16 @@ pub(crate) async fn run(
     consistency: SurveyConsistency,
 ) -> Result<Vec<Finding>, RequestError> {
     let is_linearizable = consistency == SurveyConsistency::Linearizable;
-    let mut findings = Vec::with_capacity(ids.len());
-    for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
-        findings.extend(run_page(region, page, is_linearizable).await?);
+    // In key order, consecutive lookups share the blocks of the reference index.
+    let mut order: Vec<(ChunkId, usize)> = ids.iter().copied().zip(0..).collect();
+    order.sort_unstable();
+    let mut findings = vec![Finding::default(); ids.len()];
+    for page in order.chunks(limits::CHUNK_PAGE_MAX) {
+        let sorted: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
+        let found = run_page(region, &sorted, is_linearizable).await?;
+        for ((_, index), finding) in page.iter().zip(found) {
+            findings[*index] = finding;
+        }
     }
     Ok(findings)
 }
@@ -155,6 +164,31 @@ async fn query(
     })
 }
 
+/// Returns the local demand for each chunk, and the positions of the chunks that may have a release
+/// record. Any other chunk costs a single seek in the reference index.
+async fn read_demands(
+    region: &PackRegion,
+    ids: Vec<ChunkId>,
+) -> Result<(Vec<Demand>, Vec<usize>), RequestError> {
+    let led = region.led_partitions();
+    let now = region.clock.now();
+    let reading = region.database.run(move |store| {
+        let reader = DemandReader { store, now };
+        let mut demands = Vec::new();
+        let mut releasable = Vec::new();
+        for (index, id) in ids.iter().enumerate() {
+            if let Some(demand) = reader.direct_demand(id, &led)? {
+                demands.push(demand);
+            } else {
+                demands.push(reader.demand(id, &led)?);
+                releasable.push(index);
+            }
+        }
+        Ok::<_, RequestError>((demands, releasable))
+    });
+    reading.await?
+}
+
 /// Returns this node's part of a survey.
 pub(crate) async fn respond(
     region: &PackRegion,
@@ -183,13 +217,18 @@ pub(crate) async fn respond(
         try_join_all(held.iter().map(|(id, _)| region.catch_up_with(*id))).await?;
     }
     let missing = region.chunks.missing_manifests().await.map_err(unavailable)?;
-    let mut demands = region.demands(ids.clone()).await?;
+    let (mut demands, releasable) = read_demands(region, ids.clone()).await?;
     let has_replicas = stored.has(&ids).await.map_err(unavailable)?;
     for ((demand, is_pinned), has_replica) in demands.iter_mut().zip(pinned).zip(has_replicas) {
         demand.needs_pack = (is_pinned || demand.is_referenced()) && !has_replica;
     }
     let now = region.clock.latest_time();
-    let mut releases = region.chunks.releases(ids, now).await.map_err(unavailable)?;
+    let wanted: Vec<ChunkId> = releasable.iter().map(|index| ids[*index]).collect();
+    let found = region.chunks.releases(wanted, now).await.map_err(unavailable)?;
+    let mut releases: Vec<Option<ChunkRelease>> = vec![None; ids.len()];
+    for (index, release) in releasable.into_iter().zip(found) {
+        releases[index] = release;
+    }
     let backup_delay = region.consumers.backup_delay(now);
     for release in releases
         .iter_mut()

@@ -14,6 +14,7 @@ use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::{ColdError, Entropy};
 use atoll_storage::compression::compress;
 use atoll_storage::crc64;
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -225,11 +226,18 @@ impl PackWriter {
     /// Reads the queued chunks that have not moved. A later scan finds the unreadable chunks again.
     async fn read_chunks(&self, queued: &[Queued]) -> Result<Vec<Chunk>, RequestError> {
         let ids: Vec<ChunkId> = queued.iter().map(|chunk| chunk.id).collect();
-        let mut reads = Vec::new();
+        let mut unmoved = Vec::new();
+        let mut locations = Vec::new();
         for (chunk, location) in queued.iter().zip(self.reader.locate(&ids).await?) {
             if location.as_ref().map(|(pack, _)| pack.id) == chunk.source {
-                reads.push(self.read_chunk(chunk.id, location));
+                unmoved.push(chunk.id);
+                locations.push(location);
             }
+        }
+        let replicas = self.read_replicas(unmoved.clone()).await?;
+        let mut reads = Vec::new();
+        for ((id, replica), location) in unmoved.into_iter().zip(replicas).zip(locations) {
+            reads.push(self.replica_or_packed(id, replica, location));
         }
         let mut reads = stream::iter(reads).buffered(READS_MAX);
         let mut chunks = Vec::new();
@@ -244,22 +252,34 @@ impl PackWriter {
         Ok(chunks)
     }
 
-    async fn read_chunk(
+    /// Reads local replicas in a few batches. On a busy node, a thread handoff for each chunk would
+    /// make packing slower than uploading.
+    async fn read_replicas(&self, ids: Vec<ChunkId>) -> Result<Vec<Option<Chunk>>, RequestError> {
+        let mut reads = Vec::new();
+        for batch in ids.chunks(ids.len().div_ceil(READS_MAX).max(1)) {
+            reads.push(self.region.chunks.stored().get_many(batch));
+        }
+        let batches = join_all(reads).await;
+        let hashing = self.region.database.blocking.run(move || {
+            let mut chunks = Vec::new();
+            for (id, bytes) in ids.into_iter().zip(batches.into_iter().flatten()) {
+                let chunk = bytes.map(|bytes| Chunk::new(id.scope(), bytes));
+                chunks.push(chunk.filter(|chunk| chunk.id() == id));
+            }
+            chunks
+        });
+        Ok(hashing.await?)
+    }
+
+    async fn replica_or_packed(
         &self,
         id: ChunkId,
+        replica: Option<Chunk>,
         location: Option<(Pack, Extent)>,
     ) -> Result<Option<Chunk>, RequestError> {
-        match (self.region.chunks.stored().get(id).await, location) {
-            (Ok(Some(bytes)), _) => {
-                let hashing = self
-                    .region
-                    .database
-                    .blocking
-                    .run(move || Chunk::new(id.scope(), bytes));
-                Ok(Some(hashing.await?).filter(|chunk| chunk.id() == id))
-            }
-            (_, Some((pack, extent))) => Box::pin(self.reader.read_at(id, &pack, extent)).await.map(Some),
-            (_, None) => Ok(None),
+        match (replica, location) {
+            (None, Some((pack, extent))) => Box::pin(self.reader.read_at(id, &pack, extent)).await.map(Some),
+            (replica, _) => Ok(replica),
         }
     }
 

@@ -92,6 +92,16 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// chunk as missing. Returns [`ChunkError::Store`] if the read fails.
     async fn get(&self, id: ChunkId) -> Result<Option<Bytes>, ChunkError>;
 
+    /// Reads and verifies chunks, in the order of `ids`. Returns `None` for a chunk that is missing or
+    /// unreadable. The caller must bound the total size.
+    async fn get_many(&self, ids: &[ChunkId]) -> Vec<Option<Bytes>> {
+        let mut chunks = Vec::with_capacity(ids.len());
+        for id in ids {
+            chunks.push(self.get(*id).await.ok().flatten());
+        }
+        chunks
+    }
+
     /// Returns whether each chunk exists, in the order of `ids`. Does not read chunk data.
     ///
     /// # Errors

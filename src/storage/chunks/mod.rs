@@ -299,7 +299,9 @@ impl FileChunks {
         );
         let len = u32::try_from(bytes.len()).expect("checked above");
         let level = self.compression_level;
-        let bytes = if is_compressible(&bytes, level) {
+        let bytes = if bytes.len() <= limits::INLINE_COMPRESSION_BYTES_MAX {
+            compress(&bytes, level)
+        } else if is_compressible(&bytes, level) {
             self.read(move |_| Ok(compress(&bytes, level))).await?
         } else {
             bytes
@@ -431,6 +433,13 @@ impl ChunkStore for FileChunks {
             reader.read(&id)
         })
         .await
+    }
+
+    async fn get_many(&self, ids: &[ChunkId]) -> Vec<Option<Bytes>> {
+        let operations = Arc::clone(&self.operations);
+        let wanted = ids.to_vec();
+        let reading = self.read(move |reader| Ok(reader.read_many(&wanted, &operations)));
+        reading.await.unwrap_or_else(|_| vec![None; ids.len()])
     }
 
     fn time_until_stall(&self) -> Option<std::time::Duration> {

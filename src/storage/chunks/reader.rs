@@ -19,6 +19,7 @@ use rustix::io::Errno;
 
 use super::index::Index;
 use super::segment;
+use super::stalls::DiskOperations;
 use crate::disks::store_error;
 
 pub(super) struct SegmentReader {
@@ -87,6 +88,15 @@ impl SegmentReader {
             }
         }
         Ok(ChunkPage { ids, next })
+    }
+
+    /// Reads chunks as separate disk operations. Returns `None` for a missing or unreadable chunk.
+    pub(super) fn read_many(&self, ids: &[ChunkId], operations: &Arc<DiskOperations>) -> Vec<Option<Bytes>> {
+        let read = |id: &ChunkId| {
+            let _in_flight = operations.start();
+            self.read(id).ok().flatten()
+        };
+        ids.iter().map(read).collect()
     }
 
     /// Reads and verifies a chunk.

@@ -126,7 +126,9 @@ pub const CHUNK_READS_MAX: usize = 32;
 pub const CHUNK_PAGE_MAX: usize = 1024;
 /// Maximum number of chunks removed per batch. Each needs a few microseconds of index and reference
 /// lookups, during which chunk writes are blocked.
-pub const CHUNK_REMOVALS_MAX: usize = 64;
+pub const CHUNK_REMOVALS_MAX: usize = 128;
+/// Size up to which compressing a chunk costs about as much as a handoff to another thread.
+pub const INLINE_COMPRESSION_BYTES_MAX: usize = 32 * 1024;
 /// When space is low, a segment or pack is rewritten once one part in this many is garbage. Bounds
 /// the bytes copied per byte freed.
 pub const LOW_SPACE_GARBAGE_DIVISOR: u64 = 32;

@@ -24,7 +24,7 @@ from report import number, progress
 MIB = 1 << 20
 SLICES = 10
 SAMPLES = 1000
-READ_SECONDS = 3
+READ_SECONDS = 10
 # Bounds the wait for compactions and scans before a node counts as idle.
 QUIET_SECONDS_MAX = 300
 QUIET_CPU_PERCENT = 7
@@ -63,6 +63,7 @@ ROWS = {
     "moved_mib": "Shards moved, MiB",
     "rebuilt_shards": "Shards deleted from one node and rebuilt",
     "rebuild_rate": "Shards rebuilt per second, at the peak",
+    "catalog_commit_ms": "Mean commit of the catalog during that rebuild, ms",
 }
 
 
@@ -318,6 +319,7 @@ class Chunks(Part):
         """Deletes the shards of one node. They are small, so catalog changes dominate their repair."""
         region, samples = self.region, []
         lost = region.shards(region.nodes - 1)
+        commits, seconds = region.catalog_commits()
         for path in lost:
             path.unlink()
 
@@ -330,6 +332,8 @@ class Chunks(Part):
             region.wait("rebuilding shards", check_rebuilt, pause=2)
             rates = [(after - before) / (end - start) for (start, before), (end, after) in itertools.pairwise(samples)]
             step |= {"rebuilt_shards": len(lost), "rebuild_rate": max(rates, default=0)}
+            commits_after, seconds_after = region.catalog_commits()
+            step["catalog_commit_ms"] = (seconds_after - seconds) * 1000 / max(1, commits_after - commits)
 
     def kill_node(self, _):
         if self.replicas > 1:

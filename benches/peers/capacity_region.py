@@ -141,6 +141,10 @@ class Region(System):
     def elections(self):
         return sum(self.metric("elections_won_total")) if self.nodes > 1 else 0
 
+    def catalog_commits(self):
+        """Returns the number and the total seconds of the pack catalog's commits."""
+        return [sum(self.metric(f"pack_catalog_commit_seconds_{part}")) for part in ("count", "sum")]
+
     def written_bytes(self):
         return sum(self.process_values("io", "write_bytes"))
 

@@ -151,6 +151,8 @@ impl NodeMetrics {
             &handles.scrub,
             &handles.partitions,
         );
+        page.help("Time to commit one change of the pack catalog, without queuing")
+            .histogram("pack_catalog_commit_seconds", 1e6, &storage.catalog_commits.0);
         page.help("Rows of the pack catalog on this node: one per packed chunk, and two per pack")
             .gauge("pack_catalog_rows", *storage.catalog_rows.lock());
         render_packs(&mut page, &storage.tally.lock(), storage.hints.visits());

@@ -24,6 +24,7 @@ use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::store::StoreError;
 use atoll_runtime::env::{Clock as _, ClusterClock, ShardStore, error_chain};
 use atoll_runtime::supervision::Throttle;
+use atoll_runtime::telemetry::{Histogram, exponential_bounds};
 use atoll_storage::partition::ReadError;
 use atoll_storage::{CatalogSlots, Database, DemandReader, NodeChunks, PackCatalog};
 use bytes::Bytes;
@@ -78,6 +79,16 @@ pub(crate) enum RetirementCause {
     Lost,
 }
 
+/// The durations of the catalog changes that this node has committed as the leader, in microseconds.
+pub struct CommitTimes(pub Histogram);
+
+impl Default for CommitTimes {
+    fn default() -> Self {
+        const BOUNDS: [u64; 12] = exponential_bounds(500, 2);
+        Self(Histogram::new(&BOUNDS))
+    }
+}
+
 /// The results of one engine's latest scans.
 #[derive(Default)]
 pub struct StorageStats {
@@ -85,6 +96,7 @@ pub struct StorageStats {
     pub sweeps: SweepState,
     /// Number of rows of the pack catalog on this node.
     pub catalog_rows: Mutex<u64>,
+    pub catalog_commits: CommitTimes,
     pub hints: HintQueues,
     /// Empty in a placement's engine.
     pub placements: Counterparts<Self>,
@@ -326,8 +338,12 @@ impl PackRegion {
 
     async fn propose(&self, change: PackChange) -> Result<(), RequestError> {
         let system = self.system.lock().await;
+        let started = Instant::now();
         let change = self.chunks.catalog.resolve(change).await.map_err(catalog_error)?;
-        propose_to(&system, change).await
+        propose_to(&system, change).await?;
+        let micros = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.stats.catalog_commits.0.observe(micros);
+        Ok(())
     }
 
     /// Commits a change. Returns `false` if another change has preceded or superseded it.

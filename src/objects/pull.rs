@@ -20,7 +20,7 @@ use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::env::{ChunkError, ChunkPage, Clock as _, ClusterClock, Priority};
 use atoll_runtime::supervision::Throttle;
-use atoll_storage::{CatalogReader, NewReferences, NodeChunks};
+use atoll_storage::{NewReferences, NodeChunks};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
@@ -254,12 +254,8 @@ impl ChunkPuller {
         if plan.sources.len() == 1 && !plan.is_restricted {
             return vec![true; ids.len()];
         }
-        match self.replicator.probe_chunks(&plan.sources[index], ids).await {
-            Ok(presence) => presence,
-            // One unreadable slot fails the whole query, but only the downloads of its own chunks.
-            Err(error) if error.to_string().contains(CatalogReader::UNAVAILABLE) => vec![true; ids.len()],
-            Err(_) => Vec::new(),
-        }
+        let probed = self.replicator.probe_for_pull(&plan.sources[index], ids).await;
+        probed.unwrap_or_default()
     }
 
     /// Requests chunks from their common source after `delay`, and stores them. `pulls` is not empty.

@@ -148,9 +148,6 @@ pub struct StorageOptions {
     /// `unsharded_catalog_rows`, default 10,000, 0 to 1,000,000: size up to which every node stores
     /// the whole pack catalog, so that locating a chunk needs no request.
     pub unsharded_catalog_rows: u64,
-    /// Number of buffered rows of a sharded catalog at which packing and compaction pause. Only
-    /// tests change it from 500,000 rows, which take about 70 MB.
-    pub buffered_catalog_rows_max: u64,
 }
 
 impl StorageOptions {
@@ -181,7 +178,6 @@ impl StorageOptions {
             repair_after: table.milliseconds("repair_after_ms", 0..=30 * DAY_MS, 10 * MINUTE_MS)?,
             read_cache_bytes: table.number("read_cache_bytes", 0..=TIB, 64 * MIB)?,
             unsharded_catalog_rows: table.number("unsharded_catalog_rows", 0..=1_000_000, 10_000)?,
-            buffered_catalog_rows_max: 500_000,
         })
     }
 }

@@ -15,7 +15,7 @@ use atoll_core::model::{RequestError, limits};
 use atoll_replication::multiraft::{FailedAttempts, RaftHandles};
 use atoll_runtime::admission::Permit;
 use atoll_runtime::env::{Connection, Priority};
-use atoll_storage::{Database, compression};
+use atoll_storage::{Database, PackLookup, compression};
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 use tokio::sync::mpsc;
@@ -335,6 +335,34 @@ impl ChunkReplicator {
         }
         let request = calls::HasChunks(ids.to_vec()).encode();
         self.call(source, request).await
+    }
+
+    /// Returns whether each chunk is worth requesting from `source`. An unreadable catalog slot fails
+    /// all of [`Self::probe_chunks`], but only the downloads of the chunks in that slot.
+    pub(crate) async fn probe_for_pull(
+        &self,
+        source: &ChunkSource,
+        ids: &[ChunkId],
+    ) -> Result<Vec<bool>, RequestError> {
+        if let ChunkSource::Link(connection) = source {
+            let request = calls::HasChunks(ids.to_vec()).encode();
+            return match query::call(connection.as_ref(), request, TIMEOUT).await? {
+                // The node has responded, but cannot check some of the chunks.
+                Err(RequestError::Unavailable { .. }) => Ok(vec![true; ids.len()]),
+                response => response,
+            };
+        }
+        let probed = self.probe_chunks(source, ids).await;
+        if probed.is_err() && matches!(source, ChunkSource::Packs) {
+            let found = Box::pin(self.local_chunks.packs.find(ids)).await?;
+            if found.iter().any(|lookup| matches!(lookup, PackLookup::Unknown)) {
+                return Ok(found
+                    .iter()
+                    .map(|lookup| matches!(lookup, PackLookup::Packed(_)))
+                    .collect());
+            }
+        }
+        probed
     }
 
     /// Returns whether `source` has or is fetching each chunk. Returns an empty list if that is unknown.

@@ -20,7 +20,7 @@ use atoll_runtime::env::Entropy;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use tokio::time::Instant;
 
-use crate::erasure_coding::catalog_share::assignment;
+use crate::erasure_coding::catalog_share::{assignment, count_buffer};
 use crate::erasure_coding::catalog_totals;
 use crate::erasure_coding::layout::{Outages, staying_nodes};
 use crate::erasure_coding::region::{PackRegion, propose_to};
@@ -214,11 +214,7 @@ impl Sharder {
             return Ok(Next::Scheduled);
         }
         let limit = self.region.options.unsharded_catalog_rows;
-        let rows = self
-            .region
-            .catalog(move |catalog| catalog.slots().buffered_rows(limit + 1))
-            .await?;
-        if rows <= limit {
+        if count_buffer(&self.region, limit + 1).await? <= limit {
             return Ok(Next::Scheduled);
         }
         self.update_intended(0)?;

@@ -33,6 +33,8 @@ const COPIES_MAX: usize = 8;
 const ROOM_BYTES: u64 = 1024 * 1024;
 /// Limits counting the buffer, which is the whole catalog in a small region, to 1% of the time.
 const COUNT_THROTTLE: Throttle = Throttle::new(99);
+/// Number of buffered rows at which packing and compaction pause. They take about 70 MB.
+const BUFFERED_ROWS_MAX: u64 = 500_000;
 /// Limits the counting in [`is_buffer_full`] to 5% of the time.
 const BUFFER_THROTTLE: Throttle = Throttle::new(19).at_most(Duration::from_secs(10));
 /// Maximum wait for the proof that a slot is unreachable, rather than this node partitioned.
@@ -46,8 +48,8 @@ pub(crate) struct ShareState {
     changed: Notify,
     /// The result of [`assignment`], and the state for which it was decoded.
     assignment: parking_lot::Mutex<Option<(Option<ShardingState>, Arc<Assignment>)>>,
-    /// The result of [`is_buffer_full`], and the time at which it expires.
-    is_full: parking_lot::Mutex<Option<(bool, Instant)>>,
+    /// The result of [`is_buffer_full`], and the time at which it expires. Locked during a count.
+    is_full: Mutex<Option<(bool, Instant)>>,
 }
 
 /// The owners of all slots.
@@ -86,18 +88,29 @@ pub(super) async fn is_buffer_full(region: &PackRegion) -> Result<bool, RequestE
     if !region.slots().is_sharded()? {
         return Ok(false);
     }
+    let mut cached = region.share.is_full.lock().await;
     let started = Instant::now();
-    let cached = *region.share.is_full.lock();
     if let Some((is_full, _)) = cached.filter(|(_, expiry)| started < *expiry) {
         return Ok(is_full);
     }
-    let limit = region.options.buffered_catalog_rows_max;
-    let rows = region
-        .catalog(move |catalog| catalog.slots().buffered_rows(limit))
-        .await?;
-    let is_full = rows >= limit;
-    *region.share.is_full.lock() = Some((is_full, Instant::now() + BUFFER_THROTTLE.delay(started)));
+    let is_full = count_buffer(region, BUFFERED_ROWS_MAX).await? >= BUFFERED_ROWS_MAX;
+    *cached = Some((is_full, Instant::now() + BUFFER_THROTTLE.delay(started)));
     Ok(is_full)
+}
+
+/// Counts the buffered rows in short steps, and stops once the count has reached `limit`.
+pub(super) async fn count_buffer(region: &PackRegion, limit: u64) -> Result<u64, RequestError> {
+    let mut count = 0;
+    let mut next = Some(keys::sharded_range().from);
+    while let Some(from) = next.filter(|_| count < limit) {
+        let step = region.database.run(move |store| {
+            let mut total = count;
+            let rest = CatalogSlots(store).visit_buffer(from, |_, _| total += 1);
+            rest.map(|rest| (total, rest))
+        });
+        (count, next) = step.await??;
+    }
+    Ok(count)
 }
 
 fn unreachable_slot(slot: u8) -> RequestError {
@@ -377,8 +390,8 @@ async fn copy_slot(region: &PackRegion, state: &ShardingState, slot: u8) -> Resu
 #[derive(Clone)]
 pub(super) struct ShareKeeper {
     region: Arc<PackRegion>,
-    /// The revision at which this node last dropped the slots of other nodes.
-    pruned: Option<u64>,
+    /// The state in which this node last dropped obsolete copies. A rollback reuses revisions.
+    pruned: Option<ShardingState>,
     /// The totals when the rows of an unsharded catalog were last counted.
     counted: Option<CatalogTotals>,
     next_count: Instant,
@@ -397,28 +410,22 @@ impl ShareKeeper {
     async fn reconcile(&mut self) -> Result<(), RequestError> {
         let region = &*self.region;
         let node = region.identity.node;
+        let prune = || {
+            write(region, move |slots, set| {
+                Ok(slots.drop_obsolete(node, set)?.then_some(()))
+            })
+        };
         let Some(state) = region.slots().state()? else {
+            if region.slots().has_copies()? {
+                // The region was rolled back, unless only this replica is behind.
+                region.catch_up().await?;
+                prune().await?;
+            }
             return Ok(());
         };
         let owned = assignment(region)?.owned;
-        if self.pruned != Some(state.revision) {
-            let dropped = write(region, move |slots, set| {
-                let owned = slots.owned_by(node)?;
-                let Some(state) = slots.state()? else {
-                    return Ok(None);
-                };
-                for slot in 0..=u8::MAX {
-                    // A reset or a rollback leaves rows that no batch deletes, not even for an erasure.
-                    let is_obsolete = !state.used.contains(slot) && slots.copy(&state, slot)?.is_none();
-                    if is_obsolete || !owned.contains(slot) {
-                        slots.drop_copy(slot, set)?;
-                    }
-                }
-                set.mark_essential();
-                Ok(Some(()))
-            });
-            dropped.await?;
-            self.pruned = Some(state.revision);
+        if self.pruned.as_ref() != Some(&state) {
+            self.pruned = prune().await?.map(|()| state.clone());
         }
         let mut copies = Vec::new();
         for slot in owned.slots() {
@@ -435,7 +442,8 @@ impl ShareKeeper {
         let totals = region.catalog(|catalog| catalog.totals()).await?;
         let started = Instant::now();
         if started >= self.next_count && (totals != self.counted || region.slots().is_sharded()?) {
-            let rows = region.catalog(|catalog| catalog.slots().stored_rows()).await?;
+            let copied = region.catalog(|catalog| catalog.slots().copied_rows()).await?;
+            let rows = copied + count_buffer(region, u64::MAX).await?;
             *region.stats.catalog_rows.lock() = rows;
             self.counted = totals;
             self.next_count = started + COUNT_THROTTLE.delay(started);

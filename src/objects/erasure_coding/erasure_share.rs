@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_core::format::keys::packs as keys;
 use atoll_core::model::RequestError;
 use atoll_core::model::objects::{ChunkOwner, Remainder, SlotSet};
 use atoll_core::model::services::{SlotReport, SlotReports};
@@ -124,13 +125,6 @@ impl ErasureShare {
         compactor: &Compactor,
         owners: &BTreeSet<ChunkOwner>,
     ) -> Result<Remainder, RequestError> {
-        let node = compactor.region.identity.node;
-        let is_outdated = compactor
-            .region
-            .catalog(move |catalog| has_outdated_copy(catalog.slots(), catalog.slots().owned_by(node)?));
-        if is_outdated.await? {
-            return Ok(Remainder::Removable);
-        }
         compactor.writer.reader.clear_cache();
         let swept = Box::pin(sweeper::erase(&compactor.writer, owners, SlotSet::default())).await?;
         Ok(self.unless_adopted(compactor, swept))
@@ -143,6 +137,47 @@ impl ErasureShare {
         } else {
             Remainder::Removable
         }
+    }
+}
+
+/// An erasure's wait for the deleted rows of the catalog, which contain the hashes of erased chunks.
+#[derive(Clone, Default)]
+pub struct DeletedRows {
+    /// The remaining keys that had tombstones at the first check. Later deletions cause no delay.
+    tombstones: Option<Vec<Vec<u8>>>,
+}
+
+impl DeletedRows {
+    /// Returns whether the rows that were deleted before the first call have left this node's buffer
+    /// and slots.
+    pub async fn are_purged(&mut self, compactor: &Compactor) -> Result<bool, RequestError> {
+        let region = &compactor.region;
+        let must_collect = self.tombstones.is_none() && region.slots().is_sharded()?;
+        let mut tombstones = self.tombstones.take().unwrap_or_default();
+        let mut next = must_collect.then(|| keys::sharded_range().from);
+        while let Some(from) = next {
+            let step = region.database.run(move |store| {
+                let rest = CatalogSlots(store).visit_buffer(from, |key, value| {
+                    tombstones.extend((value == keys::TOMBSTONE).then(|| key.to_vec()));
+                });
+                rest.map(|rest| (tombstones, rest))
+            });
+            (tombstones, next) = step.await??;
+        }
+        let node = region.identity.node;
+        let check = region.database.run(move |store| {
+            let slots = CatalogSlots(store);
+            while let Some(key) = tombstones.last()
+                && !slots.has_tombstone(key)?
+            {
+                tombstones.pop();
+            }
+            let is_purged = tombstones.is_empty() && !has_outdated_copy(slots, slots.owned_by(node)?)?;
+            Ok::<_, ReadError>((tombstones, is_purged))
+        });
+        let (remaining, is_purged) = check.await??;
+        self.tombstones = Some(remaining);
+        Ok(is_purged)
     }
 }
 
@@ -161,7 +196,6 @@ fn has_outdated_copy(slots: CatalogSlots<'_>, owned: SlotSet) -> Result<bool, Re
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::format::keys::packs as keys;
     use atoll_runtime::env::store::{Durability, Family, Store as _};
     use atoll_storage::MemoryStore;
 

@@ -23,6 +23,8 @@ use crate::erasure_coding::region::{PackRegion, unavailable};
 
 /// Maximum interval at which the queue of changed chunks is drained.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Number of changed chunks that are kept while the catalog is unreadable. They take about 4 MiB.
+const UNROUTED_MAX: usize = 64 * 1024;
 
 /// The inputs of one engine's pack workers.
 #[derive(Default)]
@@ -85,6 +87,8 @@ pub(super) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
         reader: Arc::clone(&reader),
         custody: Custody::of(&reader.region),
         outboxes: BTreeMap::new(),
+        unrouted: Vec::new(),
+        has_overflowed: false,
     });
 }
 
@@ -93,6 +97,10 @@ struct HintRouter {
     custody: Custody,
     /// The hints that each node has yet to acknowledge.
     outboxes: BTreeMap<NodeId, PackHints>,
+    /// The chunks that have left the persistent queue, and whose packs have yet to be located.
+    unrouted: Vec<ChunkId>,
+    /// Whether chunks were dropped from `unrouted`, so that the custodians must visit all packs.
+    has_overflowed: bool,
 }
 
 impl HintRouter {
@@ -122,10 +130,33 @@ impl HintRouter {
         Ok(())
     }
 
-    /// Drains the queue of changed chunks.
+    /// Routes the dequeued chunks, and keeps the remaining chunks after a failure.
+    async fn route_dequeued(&mut self, region: &PackRegion) -> Result<(), RequestError> {
+        if self.unrouted.is_empty() || !region.should_scan_catalog() {
+            self.unrouted.clear();
+            return Ok(());
+        }
+        // An outdated catalog would direct the hints to the former packs of the chunks.
+        region.catch_up().await?;
+        while !self.unrouted.is_empty() {
+            let start = self.unrouted.len().saturating_sub(limits::CHUNK_PAGE_MAX);
+            let ids = self.unrouted[start..].to_vec();
+            self.route(&ids, Tier::Hot).await?;
+            self.unrouted.truncate(start);
+        }
+        if std::mem::take(&mut self.has_overflowed) {
+            for outbox in self.outboxes.values_mut() {
+                outbox.has_overflowed = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drains the queue of changed chunks, even if the catalog is unreadable.
     async fn route_chunks(&mut self, region: &PackRegion) -> Result<(), RequestError> {
         let chunks = &region.chunks;
         let mut after = None;
+        let mut routed = Ok(());
         loop {
             let page = chunks
                 .queues
@@ -134,15 +165,16 @@ impl HintRouter {
                 .map_err(unavailable)?;
             let ids = page.ids.clone();
             chunks.changes.replicas.extend(ids.iter().copied());
-            if !ids.is_empty() && region.should_scan_catalog() {
-                // An outdated catalog would direct the hints to the former packs of the chunks.
-                region.catch_up().await?;
-                self.route(&ids, Tier::Hot).await?;
+            self.unrouted.extend_from_slice(&ids);
+            if routed.is_ok() {
+                routed = Box::pin(self.route_dequeued(region)).await;
             }
+            self.has_overflowed |= self.unrouted.len() > UNROUTED_MAX;
+            self.unrouted.truncate(UNROUTED_MAX);
             after = page.next;
             chunks.queues.complete(page, ids).await.map_err(unavailable)?;
             if after.is_none() {
-                return Ok(());
+                return routed;
             }
             self.route_packs(region);
             Box::pin(self.send(region)).await;

@@ -69,7 +69,7 @@ use tokio::time::Instant;
 
 pub use self::catalog_share::SlotSurvey;
 pub use self::compactor::Compactor;
-pub use self::erasure_share::ErasureShare;
+pub use self::erasure_share::{DeletedRows, ErasureShare};
 pub use self::inspector::{PackInspector, PackedCopy};
 pub use self::pack_erasure::ErasureProgress;
 pub use self::reader::PackReader;

@@ -43,6 +43,12 @@ impl Compactor {
         failed.map(|disk| disk.path)
     }
 
+    /// Returns whether this node has added unlisted data to the catalog since it started.
+    #[must_use]
+    pub fn has_adopted(&self) -> bool {
+        self.region.adoptions() > 0
+    }
+
     /// Indexes the replicas on a disk that has returned, without waiting for the periodic check.
     pub async fn rescan_disks(&self) -> Result<(), Failure> {
         super::scrubber::reconcile_chunks(&self.region).await.map(drop)

@@ -16,8 +16,8 @@ use atoll_core::model::objects::{
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::env::{Clock as _, ColdError, ColdTier};
+use atoll_storage::PackLookup;
 use atoll_storage::compression::decompress;
-use atoll_storage::{CatalogReader, PackLookup};
 use bytes::Bytes;
 use futures_util::future::{select_ok, try_join_all};
 use futures_util::stream::{self, FuturesUnordered};
@@ -44,10 +44,9 @@ const COLD_PROBES_MAX: usize = 16;
 const CACHED_CHUNK_BYTES: u64 = 256 * 1024;
 
 fn rebuilding() -> RequestError {
-    RequestError::unavailable(format!(
-        "{}: lost slots are being rebuilt; try again later",
-        CatalogReader::UNAVAILABLE
-    ))
+    RequestError::unavailable(
+        "the pack catalog is unavailable: lost slots are being rebuilt; try again later",
+    )
 }
 
 #[derive(Clone)]

@@ -7,7 +7,7 @@
 //! - `jobs` records the region's cutoff and its completion.
 //! - `deleter` deletes the values in the partitions that this node leads.
 //! - `purger` removes the deleted values from this node's logs, chunks and files, and `round`
-//!   tracks its progress.
+//!   tracks its progress. `purge_worker` schedules the compactions.
 //! - `copies` records that the former members of a placement have deleted their copies.
 //! - `repeater` repeats the erasures that a restored disk snapshot has undone.
 //!
@@ -17,6 +17,7 @@
 mod copies;
 mod deleter;
 mod jobs;
+mod purge_worker;
 mod purger;
 mod records;
 mod repeater;
@@ -73,7 +74,7 @@ pub(crate) fn start(
         pending: delete,
     };
     supervisor.spawn_worker(Spec::new("delete"), ON_DEMAND, move || deleter.clone());
-    let purger = purger::PurgeWorker::new(purger, purge);
+    let purger = purge_worker::PurgeWorker::new(purger, purge);
     supervisor.spawn_worker(Spec::new("purge"), ON_DEMAND, move || purger.clone());
     supervisor.spawn_worker(Spec::new("repeat"), Schedule::every(POLL_INTERVAL), move || {
         repeater.clone()

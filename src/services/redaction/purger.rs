@@ -17,15 +17,14 @@ use atoll_core::inject_bug;
 use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{LogIndex, Namespace, PartitionId};
 use atoll_core::model::objects::{ChunkOwner, Remainder};
-use atoll_core::model::partitions::PartitionScope;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_core::model::records::RowId;
 use atoll_core::model::records::rows::Row;
 use atoll_core::model::services::{
-    ErasureId, ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors, NodeProgress,
-    PendingErasure, Stage,
+    ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors, NodeProgress, PendingErasure, Stage,
 };
 use atoll_objects::Sweeper;
-use atoll_objects::erasure_coding::{Compactor, ErasureShare};
+use atoll_objects::erasure_coding::{Compactor, DeletedRows, ErasureShare};
 use atoll_replication::maintenance::{
     ERASURE_DELAY_MS_MAX, REGISTRATION_TIME, RETENTION_DURING_ERASURE, Readers, RedactionSelection, Redactor,
 };
@@ -33,13 +32,12 @@ use atoll_replication::multiraft::LogPurger;
 use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use atoll_runtime::env::store::{Durability, Store, commit};
 use atoll_runtime::env::{ClusterClock, error_chain};
-use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
+use atoll_runtime::supervision::Failure;
 use atoll_storage::partition::{
     discard_staged_snapshot, erasable_conflicts, erasable_outcomes, has_logged, has_raft_entries, has_staged,
     read_position,
 };
 use atoll_storage::{CatalogSlots, Database, NodeChunks};
-use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::redaction::records::ErasureRecords;
@@ -50,14 +48,17 @@ use crate::redaction::round::{Blocker, Round};
 /// abandoned.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Limits compactions to a quarter of the time, because any tenant's admin can request them.
-const COMPACTION_THROTTLE: Throttle = Throttle::new(3);
-
 /// Time for which an erasure redacts the logs before it yields to the other erasures.
 const REDACTION_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The status of a node whose logs still have erased values.
 const LOG_BLOCKER: &str = "waiting for all regions and consumers to acknowledge the replication log";
+
+/// The status of a node whose Raft logs still have erased values or the hashes of erased chunks.
+const RAFT_BLOCKER: &str = "truncating the Raft log, which needs all nodes of the region";
+
+/// The status of a node that waits for its packs, or for the packs of other nodes.
+const PACK_BLOCKER: &str = "rewriting the packs that contain unreferenced chunks";
 
 /// Purges deleted values from one node.
 pub(crate) struct ErasurePurger {
@@ -85,10 +86,17 @@ impl ErasurePurger {
     }
 
     /// Advances an erasure as far as possible. Returns `true` if the files must be compacted.
-    async fn advance(&self, erasure: &PendingErasure, round: &mut Round) -> Result<bool, Failure> {
+    pub(super) async fn advance(&self, erasure: &PendingErasure, round: &mut Round) -> Result<bool, Failure> {
         let stage = erasure.stage(self.identity.node);
         if stage == Stage::Compacted {
-            return Box::pin(self.assist(erasure, round)).await.map(|()| false);
+            // An adoption sends the hashes of erased chunks to the nodes that have finished, too.
+            if !erasure.have_reached(&self.records.nodes(), Stage::Compacted)
+                && self.has_reports(erasure)
+                && !self.have_all_joined(erasure)
+            {
+                self.report(erasure, Stage::Cleared, PACK_BLOCKER).await?;
+            }
+            return Ok(false);
         }
         let Some(barriers) = erasure.barriers() else {
             // An unreachable region can delay the barriers for days.
@@ -139,6 +147,9 @@ impl ErasurePurger {
         round: &mut Round,
     ) -> Result<Blocker, Failure> {
         inject_bug!(ErasureSkipsChunks, return Ok(None));
+        if self.is_purging_catalog_log(round)? {
+            return Ok(Some(RAFT_BLOCKER.to_owned()));
+        }
         let failed_disk = self.compactor.failed_disk();
         if failed_disk != round.failed_disk {
             // A disk that returns can have data that the earlier listings omit.
@@ -155,23 +166,78 @@ impl ErasurePurger {
                 "removing unreferenced chunks that are no longer in use".to_owned(),
             ));
         }
-        let mut packs = if CatalogSlots(self.store()).is_sharded()? {
-            round.packs = None;
-            Box::pin(self.erase_share(erasure, owners, round)).await?
-        } else {
-            round.share = None;
-            Box::pin(self.compactor.erase(owners, &mut round.packs)).await?
-        };
-        if let Some(share) = round.share.as_ref().filter(|_| packs != Remainder::Removable) {
-            packs = packs.max(Box::pin(share.finish(&self.compactor, owners)).await?);
-        }
+        let packs = Box::pin(self.erase_packs(erasure, owners, round)).await?;
         if packs == Remainder::Removable {
-            return Ok(Some(
-                "rewriting the packs that contain unreferenced chunks".to_owned(),
-            ));
+            round.deleted_rows = DeletedRows::default();
+            round.catalog_index = None;
+            return Ok(Some(PACK_BLOCKER.to_owned()));
         }
         round.remainder = replicas.max(packs);
-        Ok(None)
+        Box::pin(self.clear_catalog(round)).await
+    }
+
+    /// Removes the released chunks of `owners` from packs, and returns the data that remains.
+    async fn erase_packs(
+        &self,
+        erasure: &PendingErasure,
+        owners: &BTreeSet<ChunkOwner>,
+        round: &mut Round,
+    ) -> Result<Remainder, Failure> {
+        if CatalogSlots(self.store()).is_sharded()? {
+            round.packs = None;
+            let mut packs = Box::pin(self.erase_share(erasure, owners, round)).await?;
+            if let Some(share) = round.share.as_ref().filter(|_| packs != Remainder::Removable) {
+                packs = packs.max(Box::pin(share.finish(&self.compactor, owners)).await?);
+            }
+            return Ok(packs);
+        }
+        let packs = Box::pin(self.compactor.erase(owners, &mut round.packs)).await?;
+        // A fence makes the nodes that finished before the adoption compact their files again.
+        let needs_fence =
+            self.compactor.has_adopted() && self.records.can_redact() && self.records.nodes().len() > 1;
+        if needs_fence || self.has_reports(erasure) {
+            return Ok(packs.max(Box::pin(self.erase_share(erasure, owners, round)).await?));
+        }
+        Ok(packs)
+    }
+
+    /// Waits until the hashes of erased chunks have left the pack catalog and its Raft log.
+    async fn clear_catalog(&self, round: &mut Round) -> Result<Blocker, Failure> {
+        if !self.chunks.has_packs() {
+            return Ok(None);
+        }
+        if !round.deleted_rows.are_purged(&self.compactor).await? {
+            return Ok(Some("removing deleted rows from the pack catalog".to_owned()));
+        }
+        if round.blocker().is_some() {
+            // Removing the remaining data will change the catalog again.
+            round.catalog_index = None;
+        } else if round.catalog_index.is_none() {
+            round.catalog_index = read_position(self.store(), SYSTEM_PARTITION)?
+                .last
+                .map(|last| last.index);
+        }
+        Ok(self
+            .is_purging_catalog_log(round)?
+            .then(|| RAFT_BLOCKER.to_owned()))
+    }
+
+    fn is_purging_catalog_log(&self, round: &Round) -> Result<bool, Failure> {
+        round
+            .catalog_index
+            .map_or(Ok(false), |index| self.purge_raft_log(SYSTEM_PARTITION, index))
+    }
+
+    /// Requests the removal of a partition's Raft entries up to `index`. Returns whether any remain.
+    fn purge_raft_log(&self, partition: PartitionId, index: RaftIndex) -> Result<bool, Failure> {
+        let group = self.groups.layout().group_of(partition);
+        if let Some(logs) = &self.raft_logs
+            && has_raft_entries(self.store(), group, index)?
+        {
+            logs.purge_through(partition, index);
+            return Ok(true);
+        }
+        Ok(false)
     }
 
     /// Advances and reports this node's share of the packs. Returns the data that remains in all shares.
@@ -192,27 +258,31 @@ impl ErasurePurger {
             let parts = [ErasurePart::Slots(node, share.report().clone())];
             self.records.write(erasure.id, &parts).await?;
         }
-        Ok(remainder?)
+        let remainder = remainder?;
+        Ok(if self.have_all_joined(erasure) {
+            remainder
+        } else {
+            Remainder::Removable
+        })
     }
 
-    /// Scans this node's share again if another node needs a new pass after this node has finished.
-    async fn assist(&self, erasure: &PendingErasure, round: &mut Round) -> Result<(), Failure> {
+    /// Returns whether any node of this region has set a fence.
+    fn has_reports(&self, erasure: &PendingErasure) -> bool {
+        self.records
+            .nodes()
+            .iter()
+            .any(|node| erasure.slots.contains_key(node))
+    }
+
+    /// Returns whether all nodes have reported the current pass. Only an unfinished node reports a
+    /// pass, so every node compacts its files after that pass.
+    fn have_all_joined(&self, erasure: &PendingErasure) -> bool {
         let nodes = self.records.nodes();
-        let started = self.chunks.quarantine.now();
-        if !CatalogSlots(self.store()).is_sharded()?
-            || erasure.have_reached(&nodes, Stage::Compacted)
-            || erasure.slot_reports(&nodes).remainder() == Remainder::Nothing
-        {
-            *round = Round::default();
-        } else if started >= round.recheck_at {
-            let owners = Arc::new(self.chunk_owners(&erasure.job.scope).await?);
-            self.chunks.sweeps.add_erased(&owners);
-            round.owners = Some(Arc::clone(&owners));
-            if Box::pin(self.erase_share(erasure, &owners, round)).await? != Remainder::Removable {
-                round.postpone(started);
-            }
-        }
-        Ok(())
+        let reports = erasure.slot_reports(&nodes);
+        let pass = reports.pass();
+        nodes
+            .iter()
+            .all(|node| reports.of(*node).is_some_and(|report| Some(report.pass) == pass))
     }
 
     /// Removes the erased values from everything that the store can still read.
@@ -239,17 +309,10 @@ impl ErasurePurger {
         }
         let mut has_entries = false;
         for (&partition, &index) in round.raft_indexes.iter().flatten() {
-            let group = self.groups.layout().group_of(partition);
-            if let Some(logs) = &self.raft_logs
-                && has_raft_entries(self.store(), group, index)?
-            {
-                logs.purge_through(partition, index);
-                has_entries = true;
-            }
+            has_entries |= self.purge_raft_log(partition, index)?;
         }
         if has_entries {
-            let blocker = "truncating the Raft log, which needs all nodes of the region";
-            return Ok(Some(blocker.to_owned()));
+            return Ok(Some(RAFT_BLOCKER.to_owned()));
         }
         self.clear_conflicts(&erasure.job).await?;
         round.is_cleared = true;
@@ -453,7 +516,7 @@ impl ErasurePurger {
 
     /// Rewrites the files once for all of `erasures`, and records those in `finished` as complete on
     /// this node.
-    async fn compact(
+    pub(super) async fn compact(
         &self,
         erasures: &[&PendingErasure],
         finished: &[&PendingErasure],
@@ -497,82 +560,9 @@ impl ErasurePurger {
     }
 
     /// Makes a failure visible in the erasure's status, if the store still accepts writes.
-    async fn report_failure(&self, erasure: &PendingErasure, failure: &Failure) {
+    pub(super) async fn report_failure(&self, erasure: &PendingErasure, failure: &Failure) {
         let detail = format!("failed and will retry: {}", error_chain(&**failure));
         let stage = erasure.stage(self.identity.node);
         let _ = self.report(erasure, stage, &detail).await;
-    }
-}
-
-#[derive(Clone)]
-pub(super) struct PurgeWorker {
-    purger: Arc<ErasurePurger>,
-    /// Notified while an erasure is pending.
-    pending: Arc<Notify>,
-    rounds: BTreeMap<(ErasureId, Stage), Round>,
-    next_compaction: Instant,
-    pause: Duration,
-}
-
-impl PurgeWorker {
-    pub(super) fn new(purger: ErasurePurger, pending: Arc<Notify>) -> Self {
-        Self {
-            purger: Arc::new(purger),
-            pending,
-            rounds: BTreeMap::new(),
-            next_compaction: Instant::now(),
-            pause: Duration::ZERO,
-        }
-    }
-}
-
-impl Worker for PurgeWorker {
-    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        let purger = &self.purger;
-        let mut rounds = std::mem::take(&mut self.rounds);
-        let pending = purger.records.pending().map_err(external)?;
-        let mut ready = Vec::new();
-        let mut result = Ok(());
-        for erasure in &pending.erasures {
-            let stage = erasure.stage(purger.identity.node);
-            let key = (erasure.id, stage);
-            let mut round = rounds.remove(&key).unwrap_or_default();
-            match Box::pin(purger.advance(erasure, &mut round)).await {
-                Ok(is_ready) => ready.extend(is_ready.then_some(erasure)),
-                Err(failure) => {
-                    round.restart();
-                    purger.report_failure(erasure, &failure).await;
-                    result = Err(failure);
-                }
-            }
-            self.rounds.insert(key, round);
-        }
-        let started = Instant::now();
-        if ready.is_empty() || started < self.next_compaction {
-            return result.map(|()| Next::Scheduled).map_err(external);
-        }
-        let mut finished = Vec::new();
-        for &erasure in &ready {
-            if let Some(round) = self.rounds.get_mut(&(erasure.id, Stage::Cleared)) {
-                round.is_compacted = true;
-                finished.extend(round.blocker().is_none().then_some(erasure));
-            }
-        }
-        let compacted = purger.compact(&ready, &finished).await;
-        self.pause = COMPACTION_THROTTLE.delay_after(self.pause, started);
-        self.next_compaction = Instant::now() + self.pause;
-        if let Err(failure) = compacted {
-            // Repeat the rounds, because reopening the store may have undone their deferred writes.
-            self.rounds.values_mut().for_each(Round::restart);
-            for erasure in ready {
-                purger.report_failure(erasure, &failure).await;
-            }
-            result = Err(failure);
-        }
-        result.map(|()| Next::Scheduled).map_err(external)
-    }
-
-    async fn notified(&mut self) {
-        self.pending.notified().await;
     }
 }

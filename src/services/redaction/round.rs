@@ -9,7 +9,7 @@ use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{LogIndex, PartitionId};
 use atoll_core::model::objects::{ChunkId, ChunkOwner, Remainder, Uptime};
 use atoll_core::model::services::NodeProgress;
-use atoll_objects::erasure_coding::{ErasureProgress, ErasureShare};
+use atoll_objects::erasure_coding::{DeletedRows, ErasureProgress, ErasureShare};
 use tokio::time::Instant;
 
 /// Maximum interval between checks of the unknown data that an erasure is waiting for.
@@ -53,8 +53,11 @@ pub(super) struct Round {
     /// Unreferenced chunks that have not been removed yet.
     pub(super) chunks: Option<BTreeSet<ChunkId>>,
     pub(super) packs: Option<ErasureProgress>,
-    /// Replaces `packs` if the pack catalog is sharded.
+    /// Replaces `packs` if the pack catalog is sharded, and otherwise exists only after an adoption.
     pub(super) share: Option<ErasureShare>,
+    pub(super) deleted_rows: DeletedRows,
+    /// The system partition's Raft index at a time when the pack catalog listed no erased chunks.
+    pub(super) catalog_index: Option<RaftIndex>,
     /// Keeps the chunk owners registered as erased, except while the erasure waits.
     pub(super) owners: Option<Arc<BTreeSet<ChunkOwner>>>,
     /// The object data that the latest attempt left.

@@ -23,7 +23,7 @@ use crate::database::Database;
 use crate::partition::ReadError;
 
 /// Maximum number of fetches for one read. A scan of all slots needs nine, and repeats some of
-/// them if a batch leaves the buffer meanwhile.
+/// them if a batch leaves the buffer meanwhile. The count restarts when a scan skips a page.
 const ROUNDS_MAX: usize = 64;
 /// Rows per slot in a scan of the chunk index. All slots together fill about one page.
 const INTERLEAVED_ROWS: u32 = 16;
@@ -39,6 +39,9 @@ pub trait SlotOwners: Send + Sync {
     ) -> BoxFuture<'_, Result<Vec<(SlotQuery, SlotPage)>, RequestError>>;
 }
 
+/// Identifies a scan by its first key and its slots.
+type ScanId = (Vec<u8>, Vec<u8>);
+
 /// The queries of one read.
 #[derive(Default)]
 pub(crate) struct Lookups {
@@ -47,6 +50,10 @@ pub(crate) struct Lookups {
     pub(super) pending: Mutex<BTreeSet<SlotQuery>>,
     /// The queries for which no owner has returned a result.
     failed: BTreeSet<SlotQuery>,
+    /// The key at which each scan resumes, because it has found no rows before that key.
+    cursors: BTreeMap<ScanId, Vec<u8>>,
+    /// The cursor of a scan that the current attempt has interrupted after a page without rows.
+    interrupted: Mutex<Option<(ScanId, Vec<u8>)>>,
     /// The index entries that [`PackCatalog::locate`] has read. Each round needs them again.
     pub(super) entries: Mutex<BTreeMap<ChunkId, IndexEntry>>,
     /// The active packs to which `entries` point.
@@ -76,7 +83,7 @@ pub(super) enum Spread {
 }
 
 pub(super) fn unavailable(reason: &str) -> ReadError {
-    StoreError::Remote(format!("{}: {reason}", CatalogReader::UNAVAILABLE)).into()
+    StoreError::Remote(format!("the pack catalog is unavailable: {reason}")).into()
 }
 
 impl PackCatalog<'_> {
@@ -149,6 +156,12 @@ impl PackCatalog<'_> {
             Spread::Consecutive(slots) => (slots, limits::PACK_PAGE_MAX, limits::PACK_PAGE_MAX as u32),
             Spread::Interleaved => (SlotSet::ALL, limits::CHUNK_PAGE_MAX, INTERLEAVED_ROWS),
         };
+        let scan: ScanId = (range.from.clone(), wanted.slots().collect());
+        if let Source::Recent(lookups) = self.source
+            && let Some(cursor) = lookups.cursors.get(&scan)
+        {
+            range.from.clone_from(cursor);
+        }
         loop {
             let buffered = read_page(self.store, &range, limit)?;
             let state = self.slots().state()?.unwrap_or_default();
@@ -192,6 +205,11 @@ impl PackCatalog<'_> {
             if !rows.is_empty() || pending > 0 || end == range.to {
                 return Ok(rows.into_iter().take(limit).collect());
             }
+            // Otherwise, each fetch would repeat the scan of all preceding tombstones.
+            if let Source::Recent(lookups) = self.source {
+                *lookups.interrupted.lock() = Some((scan, end));
+                return Ok(rows);
+            }
             range.from = end;
         }
     }
@@ -204,9 +222,6 @@ pub struct CatalogReader {
 }
 
 impl CatalogReader {
-    /// The start of every error message about rows that are temporarily unreadable.
-    pub const UNAVAILABLE: &str = "the pack catalog is unavailable";
-
     pub(crate) fn new(database: Database) -> Self {
         Self {
             database,
@@ -278,7 +293,8 @@ impl CatalogReader {
         read: impl FnOnce(PackCatalog<'_>) -> Result<T, ReadError> + Clone + Send + 'static,
     ) -> Result<(T, Lookups), ReadError> {
         let mut lookups = Lookups::default();
-        for _ in 0..ROUNDS_MAX {
+        let mut rounds = 0;
+        while rounds < ROUNDS_MAX {
             let read = read.clone();
             let attempt = self.database.run(move |store| {
                 let source = source(&lookups);
@@ -287,6 +303,13 @@ impl CatalogReader {
             });
             let (result, returned) = attempt.await.map_err(|_| StoreError::Closed)?;
             lookups = returned;
+            if let Some((scan, cursor)) = lookups.interrupted.get_mut().take() {
+                lookups.cursors.insert(scan, cursor);
+                lookups.fetched.retain(|query, _| query.until.is_none());
+                rounds = 0;
+                continue;
+            }
+            rounds += 1;
             if lookups.pending.get_mut().is_empty() {
                 return Ok((result?, lookups));
             }

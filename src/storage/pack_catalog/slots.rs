@@ -20,6 +20,9 @@ use crate::partition::{ReadError, read_value, scan};
 /// Size at which a page, a batch or a response ends. The contents of one pack can be as large.
 const PAGE_BYTES: usize = 256 * 1024;
 
+/// Number of rows in one step of a pass over the buffer, which takes about a millisecond.
+const STEP_ROWS: usize = 4096;
+
 /// Returns up to `limit` stored rows, including tombstones.
 pub(super) fn read_page(store: &dyn Store, range: &KeyRange, limit: usize) -> Result<SlotPage, ReadError> {
     let mut page = SlotPage::default();
@@ -246,9 +249,73 @@ impl CatalogSlots<'_> {
         Ok(())
     }
 
+    /// Returns whether this node stores rows of any slot, even outdated rows.
+    pub fn has_copies(self) -> Result<bool, ReadError> {
+        let range = KeyRange {
+            from: keys::slot_range(0).from,
+            to: keys::slot_range(u8::MAX).to,
+        };
+        Ok(!read_page(self.0, &range, 1)?.rows.is_empty())
+    }
+
+    /// Adds the deletion of the copies that `node` has handed over, or that a reset or a rollback has
+    /// left behind. Returns `false` and adds nothing if the catalog may be incomplete.
+    pub fn drop_obsolete(self, node: NodeId, set: &mut WriteSet) -> Result<bool, ReadError> {
+        let owned = self.owned_by(node)?;
+        let state = self.state()?;
+        if state.is_none() {
+            // A snapshot installation deletes both keys, and restores the totals after the flag.
+            let wanted = vec![keys::SHARDED.to_vec(), keys::TOTALS.to_vec()];
+            let values = self.0.view()?.get_all(Family::Packs, wanted)?;
+            if !matches!(values.as_slice(), [None, Some(_)]) {
+                return Ok(false);
+            }
+        }
+        for slot in 0..=u8::MAX {
+            let is_needed = match &state {
+                Some(state) => state.used.contains(slot) || self.copy(state, slot)?.is_some(),
+                None => false,
+            };
+            if !is_needed || !owned.contains(slot) {
+                self.drop_copy(slot, set)?;
+            }
+        }
+        set.mark_essential();
+        Ok(true)
+    }
+
     /// Returns whether the slots may still contain the chunk IDs of a deleted pack.
     pub fn is_purging(self, id: PackId) -> Result<bool, ReadError> {
-        Ok(self.0.get(Family::Packs, &keys::contents(id))?.as_deref() == Some(keys::TOMBSTONE))
+        self.has_tombstone(&keys::contents(id))
+    }
+
+    /// Returns whether the deletion of a row has yet to leave the buffer.
+    pub fn has_tombstone(self, key: &[u8]) -> Result<bool, ReadError> {
+        Ok(self.0.get(Family::Packs, key)?.as_deref() == Some(keys::TOMBSTONE))
+    }
+
+    /// Visits a limited number of buffered rows, starting at `from`. Returns the next step's start.
+    pub fn visit_buffer(
+        self,
+        from: Vec<u8>,
+        mut visit: impl FnMut(&[u8], &[u8]),
+    ) -> Result<Option<Vec<u8>>, ReadError> {
+        let range = KeyRange {
+            from,
+            to: keys::sharded_range().to,
+        };
+        let mut count = 0;
+        let mut next = None;
+        scan(self.0, Family::Packs, &range, |key, value| {
+            if count == STEP_ROWS {
+                next = Some(key.to_vec());
+                return Ok(ControlFlow::Break(()));
+            }
+            count += 1;
+            visit(key, value);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(next)
     }
 
     /// Counts the rows in the buffer, up to `limit`.
@@ -261,9 +328,9 @@ impl CatalogSlots<'_> {
         Ok(count)
     }
 
-    /// Returns the number of rows in the buffer and in this node's slots. Scans only the buffer.
-    pub fn stored_rows(self) -> Result<u64, ReadError> {
-        let mut count = self.buffered_rows(u64::MAX)?;
+    /// Returns the number of rows in this node's slots, without scanning them.
+    pub fn copied_rows(self) -> Result<u64, ReadError> {
+        let mut count = 0;
         for slot in self.state()?.unwrap_or_default().used.slots() {
             count += self.marker(slot)?.map_or(0, |copy| copy.rows);
         }
@@ -391,7 +458,7 @@ mod tests {
         assert_eq!(listed(), Some(active.clone()));
         seal();
         step(ShardingStep::Evict);
-        assert_eq!(CatalogSlots(&other).stored_rows().unwrap(), 0);
+        assert_eq!(CatalogSlots(&other).buffered_rows(1).unwrap(), 0);
         assert!(
             PackCatalog::local(&other).pack(id).is_err(),
             "the record is not absent"
@@ -419,6 +486,61 @@ mod tests {
         seal();
         step(ShardingStep::Evict);
         assert_eq!(listed(), None);
-        assert_eq!(slots.stored_rows().unwrap(), 0);
+        assert_eq!(slots.buffered_rows(1).unwrap(), 0);
+        assert_eq!(slots.copied_rows().unwrap(), 0);
+    }
+
+    #[test]
+    fn only_obsolete_copies_are_dropped() {
+        let [node, other] = ["node", "other"].map(|name| name.parse::<NodeId>().unwrap());
+        let version = SlotVersion { number: 1, nonce: 7 };
+        let state = |used, sealed| {
+            Some(ShardingState {
+                sealed,
+                used,
+                ..ShardingState::default()
+            })
+        };
+        let unused = SlotSet::default();
+        for (case, state, owner, has_totals, is_kept) in [
+            ("current", state(SlotSet::ALL, Some(version)), node, true, true),
+            ("first batch", state(unused, Some(version)), node, true, true),
+            ("being copied", state(SlotSet::ALL, None), node, true, true),
+            (
+                "handed over",
+                state(SlotSet::ALL, Some(version)),
+                other,
+                true,
+                false,
+            ),
+            ("emptied", state(unused, None), node, true, false),
+            ("no longer sharded", None, node, true, false),
+            ("being installed", None, node, false, true),
+        ] {
+            let store = MemoryStore::new();
+            let mut set = WriteSet::new();
+            let copy = SlotCopy {
+                version,
+                reset: None,
+                rows: 1,
+            };
+            set.put(Family::Packs, &keys::in_slot(0, &[]), &encode(&copy));
+            set.put(Family::Packs, &keys::in_slot(0, &keys::pack(PackId(1))), b"row");
+            if has_totals {
+                set.put(Family::Packs, &keys::TOTALS, b"totals");
+            }
+            if let Some(state) = state {
+                set.put(Family::Packs, &keys::SHARDED, &encode(&()));
+                set.put(Family::Packs, &keys::SHARDING, &encode(&state));
+                for slot in 0..=u8::MAX {
+                    set.put(Family::Packs, &keys::owners(slot), &encode(&vec![owner]));
+                }
+            }
+            store.write(&[set], Durability::Synced).unwrap();
+            let mut set = WriteSet::new();
+            CatalogSlots(&store).drop_obsolete(node, &mut set).unwrap();
+            store.write(&[set], Durability::Synced).unwrap();
+            assert_eq!(CatalogSlots(&store).has_copies().unwrap(), is_kept, "{case}");
+        }
     }
 }

@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 
 use atoll_core::config::ClusterConfig;
 use atoll_core::format::keys::packs::full_range;
+use atoll_core::model::objects::SlotSet;
 use atoll_node::load_cipher;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
-use atoll_storage::{RocksConfig, RocksStore, partition};
+use atoll_storage::{CatalogSlots, RocksConfig, RocksStore, partition};
 use futures_util::future::join_all;
 
-use crate::harness::{Cluster, CommandOutput, atoll, check, free_port, wait_until};
+use crate::harness::{Cluster, CommandOutput, Region, atoll, check, free_port, wait_until};
 use crate::membership::nodes::wait_until_writable;
 use crate::recovery::rollbacks::copy_directory;
 use crate::recovery::targets::{s3_target, start_store};
@@ -119,6 +120,24 @@ async fn wait_until_packed(cluster: &Cluster) {
             .collect();
         let is_packed = !sizes.is_empty() && sizes.iter().all(|line| line.ends_with(" 0"));
         check(is_packed, "replicas remain")
+    })
+    .await;
+}
+
+async fn wait_until_sharded(cluster: &Cluster) {
+    wait_until("each row is on four nodes", async || {
+        let mut rows = Vec::<usize>::new();
+        for node in cluster.nodes() {
+            let page = node.call("GET", "/metrics", "").await.text();
+            let line = page
+                .lines()
+                .find(|line| line.starts_with("atoll_pack_catalog_rows"));
+            rows.push(line.unwrap().rsplit(' ').next().unwrap().parse().unwrap());
+        }
+        // Five equal counts would also result from an unsharded catalog.
+        let is_divided =
+            rows.iter().sum::<usize>().is_multiple_of(4) && rows.iter().min() != rows.iter().max();
+        check(is_divided && !rows.contains(&0), format!("{rows:?}"))
     })
     .await;
 }
@@ -320,21 +339,7 @@ async fn encrypted_disks_are_adopted_after_two_nodes_lose_their_data_directories
 async fn encrypted_slots_survive_a_restart_and_offline_verification_reports_its_limits() {
     let tables = TABLES.replace("[storage]\n", "[storage]\nunsharded_catalog_rows = 0\n");
     let cluster = start_region(5, &format!("{tables}[encryption]\nkey_file = 'root.key'\n")).await;
-    wait_until("each row is on four nodes", async || {
-        let mut rows = Vec::<usize>::new();
-        for node in cluster.nodes() {
-            let page = node.call("GET", "/metrics", "").await.text();
-            let line = page
-                .lines()
-                .find(|line| line.starts_with("atoll_pack_catalog_rows"));
-            rows.push(line.unwrap().rsplit(' ').next().unwrap().parse().unwrap());
-        }
-        // Five equal counts would also result from an unsharded catalog.
-        let is_divided =
-            rows.iter().sum::<usize>().is_multiple_of(4) && rows.iter().min() != rows.iter().max();
-        check(is_divided && !rows.contains(&0), format!("{rows:?}"))
-    })
-    .await;
+    wait_until_sharded(&cluster).await;
     stop_nodes(&cluster).await;
     let mut has_unverified = false;
     for node in cluster.nodes() {
@@ -353,4 +358,72 @@ async fn encrypted_slots_survive_a_restart_and_offline_verification_reports_its_
     start_nodes(&cluster).await;
     (0..OBJECTS).for_each(|number| read(&cluster, number).unwrap());
     run(&cluster, &["verify"]).expect(0);
+}
+
+/// Kills the `running` nodes, asserts that the first `copies` of them each have all catalog slots, and
+/// restarts those nodes.
+async fn assert_slot_copies(running: &[Region], copies: usize) {
+    running.iter().for_each(Region::kill);
+    let survivors = &running[..copies];
+    let mut used = SlotSet::ALL;
+    let mut counts = [0; 256];
+    for node in survivors {
+        let (store, _) = RocksStore::open(&node.data(), RocksConfig::default()).unwrap();
+        let slots = CatalogSlots(&store);
+        let state = slots.state().unwrap().unwrap();
+        assert!(state.resets.is_empty());
+        for slot in 0..=u8::MAX {
+            counts[usize::from(slot)] += usize::from(slots.copy(&state, slot).unwrap().is_some());
+            if !state.used.contains(slot) {
+                used.remove(slot);
+            }
+        }
+    }
+    assert!(!used.is_empty());
+    for slot in used.slots() {
+        assert!(counts[usize::from(slot)] >= copies, "slot {slot}: {counts:?}");
+    }
+    join_all(survivors.iter().map(|node| node.start())).await;
+    wait_until_writable(&survivors[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "removes and replaces nodes of a five-node region"]
+async fn node_can_be_destroyed_as_soon_as_a_command_has_waited_for_its_slots() {
+    let tables = TABLES.replace("[storage]\n", "[storage]\nunsharded_catalog_rows = 0\n");
+    let cluster = start_region(5, &tables).await;
+    let nodes = cluster.nodes();
+    wait_until_sharded(&cluster).await;
+    // Slots now move later than partitions and shards, unless the commands wait for them.
+    stop_nodes(&cluster).await;
+    for node in nodes {
+        node.edit_config(|text| text.replace("pack_interval_ms = 500\n", "pack_interval_ms = 5000\n"));
+    }
+    start_nodes(&cluster).await;
+    run(&cluster, &["node", "check", "stop", "us-east-5", "--wait"]).expect(0);
+
+    run(&cluster, &["node", "remove", "us-east-5"]).expect(0);
+    assert_slot_copies(nodes, 4).await;
+
+    // In a region of four nodes, the replacement of a dead node needs every slot.
+    run(&cluster, &["node", "check", "stop", "us-east-4", "--wait"]).expect(0);
+    let replaced = &nodes[3];
+    replaced.kill();
+    let disk = cluster.dir().join("disks").join(replaced.node());
+    fs::remove_dir_all(replaced.data()).unwrap();
+    fs::remove_dir_all(&disk).unwrap();
+    fs::create_dir(&disk).unwrap();
+    run(&cluster, &["node", "remove", "us-east-4"]).expect(0);
+    replaced.spawn(&[]);
+    replaced.wait_for_log("atoll node add").await;
+    run(&cluster, &["node", "add", "us-east-4"]).expect(0);
+    assert_slot_copies(&nodes[..4], 4).await;
+
+    run(&cluster, &["node", "check", "stop", "us-east-4", "--wait"]).expect(0);
+    run(&cluster, &["node", "remove", "us-east-4", "--no-wait"]).expect(0);
+    run(&cluster, &["node", "check", "destroy", "us-east-4", "--wait"]).expect(0);
+    assert_slot_copies(&nodes[..4], 3).await;
+    for number in 0..OBJECTS {
+        wait_until("the object is readable", async || read(&cluster, number)).await;
+    }
 }

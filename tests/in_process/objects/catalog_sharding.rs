@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::packs as keys;
-use atoll_core::model::objects::{ChunkId, PackId};
+use atoll_core::format::keys::{ChunkQueue, packs as keys};
+use atoll_core::model::objects::ChunkId;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_node::NodePorts;
 use atoll_runtime::env::ColdTier;
@@ -21,6 +21,7 @@ use crate::objects::packs::put;
 const OBJECTS: u64 = 60;
 const OBJECT_BYTES: usize = 20_000;
 const OWNERS: u64 = 4;
+const BUFFERED_ROWS_MAX: u64 = 500_000;
 
 fn region(nodes: usize) -> ClusterBuilder {
     let storage = "[storage]\npack_after_ms = 200\npack_interval_ms = 500\nrepair_after_ms = 500\n\
@@ -38,9 +39,13 @@ fn slots(node: &ClusterNode) -> CatalogSlots<'_> {
 
 /// Counts the index entries on a node's disk.
 fn index_rows(node: &ClusterNode) -> u64 {
+    index_rows_from(node, &[])
+}
+
+fn index_rows_from(node: &ClusterNode, from: &[u8]) -> u64 {
     let view = node.disk.store.view().unwrap();
     let end = keys::slot_range(u8::MAX).to;
-    let rows = view.page(Family::Packs, &[], &end, usize::MAX).unwrap().entries;
+    let rows = view.page(Family::Packs, from, &end, usize::MAX).unwrap().entries;
     rows.iter()
         .filter(|(key, _)| keys::decode_chunk(keys::without_slot(key)).is_ok())
         .count() as u64
@@ -274,6 +279,11 @@ async fn last_copy_of_a_slot_is_protected_and_its_loss_affects_no_other_slot() {
     assert_eq!(to_pull.ids.len(), affected);
     let error = read_error(node, &number.to_string()).await;
     assert!(error.contains("no reachable node has catalog slot"), "{error}");
+
+    // The queue of changed chunks must not grow for as long as the slot is unreadable.
+    let queues = &node.chunks().queues;
+    queues.push(ChunkQueue::Packs, &chunks).await.unwrap();
+    until(async || queues.page(ChunkQueue::Packs, None).await.unwrap().ids.is_empty()).await;
     cluster.stop().await;
 }
 
@@ -281,7 +291,6 @@ async fn last_copy_of_a_slot_is_protected_and_its_loss_affects_no_other_slot() {
 #[ignore = "fills the catalog's buffer in a five-node region"]
 async fn full_buffer_pauses_packing_and_removal_waits_for_slots() {
     let mut cluster = region(5).prepare();
-    cluster.config.storage.buffered_catalog_rows_max = 200;
     cluster.config.storage.repair_after = Duration::from_secs(3600);
     cluster
         .start_nodes(&["us-1", "us-2", "us-3", "us-4", "us-5"])
@@ -292,14 +301,25 @@ async fn full_buffer_pauses_packing_and_removal_waits_for_slots() {
     let dead = cluster.node("us-5").id;
     cluster.stop_node("us-5").await;
 
-    for node in cluster.nodes() {
-        let mut set = WriteSet::new();
-        for number in 0..200 {
-            set.put(Family::Packs, &keys::contents(PackId(number)), keys::TOMBSTONE);
+    let listed = cluster[0].chunks().list_with_packs(None).await.unwrap().ids;
+
+    // The tombstones precede all index entries. A write blocks the store, so each write is small.
+    let prefix = [keys::sharded_range().from, vec![0; ChunkId::BYTES - 8]].concat();
+    for page in 0..BUFFERED_ROWS_MAX / 1000 {
+        let mut sets = [WriteSet::new()];
+        for number in page * 1000..(page + 1) * 1000 {
+            sets[0].put(
+                Family::Packs,
+                &[&prefix[..], &number.to_be_bytes()].concat(),
+                keys::TOMBSTONE,
+            );
         }
-        node.disk.store.write(&[set], Durability::Synced).unwrap();
+        for node in cluster.nodes() {
+            node.disk.store.write(&sets, Durability::Synced).unwrap();
+        }
     }
     let node = &cluster[cluster.leader_among(&[0, 1, 2, 3], SYSTEM_PARTITION).await];
+    assert_eq!(node.chunks().list_with_packs(None).await.unwrap().ids, listed);
     let count_shards = || {
         cluster
             .nodes()
@@ -332,7 +352,16 @@ async fn full_buffer_pauses_packing_and_removal_waits_for_slots() {
         !is_member && found["rebuilding"] == false
     })
     .await;
-    assert!(cluster.nodes().iter().all(|node| index_rows(node) >= OBJECTS));
+    for node in cluster.nodes() {
+        assert!(index_rows_from(node, &keys::slot_range(0).from) >= OBJECTS);
+    }
+    // The deadline applies to each tenth of the buffer.
+    for tenth in 1..=10 {
+        let number = BUFFERED_ROWS_MAX * tenth / 10 - 1;
+        let key = [&prefix[..], &number.to_be_bytes()].concat();
+        until(async || !slots(node).has_tombstone(&key).unwrap()).await;
+    }
     until(async || node.disk.chunks.ids().is_empty()).await;
+    assert_readable(node).await;
     cluster.stop().await;
 }

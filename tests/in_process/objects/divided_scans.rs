@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_cluster::tables::iam::PENDING_ERASURES;
+use atoll_core::format::keys::{KeyRange, packs as pack_keys};
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::{PackId, SlotSet, weighted_score};
-use atoll_core::model::services::ErasurePart;
+use atoll_core::model::objects::{ChunkId, PackId, SlotSet, weighted_score};
+use atoll_core::model::services::{ErasurePart, Stage};
 use atoll_node::NodePorts;
 use atoll_runtime::env::ColdTier;
+use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use atoll_storage::{CatalogSlots, MemoryCold};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -85,6 +87,53 @@ fn has_erased_data(node: &ClusterNode) -> bool {
     erased.iter().any(|key| node.disk.contains(&content(key, 32)))
 }
 
+fn finished_nodes(node: &ClusterNode) -> usize {
+    let parts = PENDING_ERASURES.all(&*node.disk.store).unwrap().into_iter();
+    parts
+        .filter(
+            |(_, part)| matches!(part, ErasurePart::Node(_, progress) if progress.stage == Stage::Compacted),
+        )
+        .count()
+}
+
+async fn chunks_to_erase(node: &ClusterNode) -> Vec<ChunkId> {
+    let mut chunks = Vec::<ChunkId>::new();
+    for key in keys("erased", "STANDARD") {
+        chunks.extend(node.find_object(&key).await.unwrap().chunks());
+    }
+    chunks
+}
+
+/// Asserts that no catalog and no Raft log contains the hash of one of `chunks`.
+fn assert_no_hashes(cluster: &TestCluster, chunks: &[ChunkId]) {
+    let ids: Vec<_> = chunks.iter().map(pack_keys::chunk).collect();
+    let has_hash = |bytes: &[u8]| {
+        bytes
+            .windows(16)
+            .any(|window| ids.iter().any(|id| id.ends_with(window)))
+    };
+    for node in cluster.nodes() {
+        let view = node.disk.store.view().unwrap();
+        for family in [Family::Packs, Family::Raft] {
+            for (key, value) in view.page(family, &[], &[0xff; 64], usize::MAX).unwrap().entries {
+                assert!(
+                    !has_hash(&key) && !has_hash(&value),
+                    "{}: {family:?} {key:?}",
+                    node.id
+                );
+            }
+        }
+    }
+}
+
+fn delete_catalog_rows(nodes: &[ClusterNode], range: &KeyRange) {
+    for node in nodes {
+        let mut set = WriteSet::new();
+        set.delete_range(Family::Packs, &range.from, &range.to);
+        node.disk.store.write(&[set], Durability::Synced).unwrap();
+    }
+}
+
 /// Returns the node that scans a slot while all of its owners are reachable.
 fn scanner(node: &ClusterNode, slot: u8) -> NodeId {
     let score = |owner: &NodeId| weighted_score(u64::from(slot) << 56, owner.as_str().as_bytes(), 1);
@@ -120,6 +169,7 @@ async fn erasure_covers_a_slot_that_moves_after_the_other_nodes_have_scanned() {
     }
     settle(cluster.nodes()).await;
     assert!(cluster.nodes().iter().any(has_erased_data));
+    let erased = chunks_to_erase(&cluster[0]).await;
 
     // Without the cold store, one node cannot finish its share.
     let slot = erased_cold_slots(&cold)[0];
@@ -153,12 +203,21 @@ async fn erasure_covers_a_slot_that_moves_after_the_other_nodes_have_scanned() {
         );
     }
     assert!(erased_cold_slots(&cold).contains(&slot));
+    until(async || {
+        let mut parts = PENDING_ERASURES.all(&*cluster[0].disk.store).unwrap().into_iter();
+        parts.any(
+            |(_, part)| matches!(part, ErasurePart::Slots(node, report) if node == stuck && report.pass != 0),
+        )
+    })
+    .await;
 
     cluster.stop_node(stuck.as_str()).await;
     until(async || !cluster.nodes().iter().any(is_owner)).await;
     wait_until("the other nodes have finished", async || {
         let status = cluster[0].request_ok(&status, "").await.json();
         let text = status.to_string();
+        // The leader keeps the Raft entries that the stopped node needs.
+        let text = text.replacen(": truncating the Raft log", "", 1);
         let is_awaited = |node: &ClusterNode| text.contains(&format!("node {}:", node.id));
         assert_ne!(status["state"], "complete");
         check(!cluster.nodes().iter().any(is_awaited), status)
@@ -167,10 +226,15 @@ async fn erasure_covers_a_slot_that_moves_after_the_other_nodes_have_scanned() {
     assert!(erased_cold_slots(&cold).is_empty());
     assert!(!cluster.nodes().iter().any(has_erased_data));
 
-    // The restart needs a new pass, in which the finished nodes take part.
+    // The restarted node may have adopted a pack, so the finished nodes must compact again.
+    assert!(finished_nodes(&cluster[0]) >= 3);
     *next_store.lock() = Arc::clone(&cold);
+    cold.mark_unreachable();
     cluster.start_nodes(&[stuck.as_str()]).await;
+    until(async || finished_nodes(&cluster[0]) == 0).await;
+    cold.clear_unreachable();
     wait_for_text(&cluster[0], &status, r#""state":"complete""#).await;
+    assert_no_hashes(&cluster, &erased);
     assert!(!cluster.nodes().iter().any(has_erased_data));
     for class in CLASSES {
         assert_kept(&cluster[0], class).await;
@@ -215,5 +279,75 @@ async fn departure_waits_for_packed_chunks_while_slots_move() {
     wait_for_text(&cluster[0], status, r#""state":"removed""#).await;
     assert_eq!(cluster.disk("eu-1").chunks.ids().len(), 12);
     assert_kept(cluster.node("eu-1"), "STANDARD").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "rebuilds a catalog, and waits for an erasure"]
+async fn erasure_removes_the_hashes_in_adopted_packs_and_in_rolled_back_slots() {
+    let builder = TestCluster::builder().region("us", 3).erasure_coding("2+1");
+    let cluster = builder.partitions(2).tables(STORAGE).start_with_bucket().await;
+    let node = &cluster[0];
+    upload(node, "STANDARD").await;
+    until(async || {
+        cluster
+            .nodes()
+            .iter()
+            .all(|node| node.disk.chunks.ids().is_empty())
+    })
+    .await;
+    let erased = chunks_to_erase(node).await;
+    delete_catalog_rows(cluster.nodes(), &pack_keys::full_range());
+    node.request("POST /v1/cluster/storage/rebuild", &[], "")
+        .await
+        .expect(202);
+    until(async || node.chunks().list_with_packs(None).await.unwrap().ids.len() == 12).await;
+    let mut set = WriteSet::new();
+    set.put(
+        Family::Packs,
+        &pack_keys::in_slot(7, &pack_keys::chunk(&erased[0])),
+        pack_keys::TOMBSTONE,
+    );
+    node.disk.store.write(&[set], Durability::Synced).unwrap();
+
+    let request = "POST /v1/cluster/erasures?namespace=photos&prefix=erased/";
+    let started = node.request_ok(request, "").await.json();
+    let status = format!("GET /v1/cluster/erasures/{}", started["id"].as_str().unwrap());
+    // The adoption requires a common pass, although the catalog is not sharded.
+    until(async || !covered(node).is_empty()).await;
+    wait_for_text(node, &status, r#""state":"complete""#).await;
+    assert_no_hashes(&cluster, &erased);
+    assert_kept(node, "STANDARD").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "rebuilds the catalog of a five-node region"]
+async fn pulls_continue_while_the_source_cannot_locate_some_chunks() {
+    let cold = Arc::<MemoryCold>::default();
+    let tier = ColdTier::new(Arc::<MemoryCold>::clone(&cold));
+    let builder = TestCluster::builder().region("eu", 1).region("us", 5);
+    let builder = builder.ports(move |_, ports| NodePorts {
+        cold: Some(tier.clone()),
+        ..ports
+    });
+    let mut cluster = builder.partitions(1).tables(STORAGE).start_with_bucket().await;
+    cluster.stop_node("eu-1").await;
+    for class in CLASSES {
+        upload(cluster.node("us-1"), class).await;
+    }
+    settle(cluster.nodes_of("us")).await;
+
+    // The rebuild cannot restore the rows of the cold chunks.
+    cold.mark_unreachable();
+    let all_slots = KeyRange {
+        from: pack_keys::slot_range(0).from,
+        to: pack_keys::slot_range(u8::MAX).to,
+    };
+    delete_catalog_rows(cluster.nodes_of("us"), &all_slots);
+    until(async || slots(cluster.node("us-1")).is_rebuilding().unwrap()).await;
+    cluster.start_nodes(&["eu-1"]).await;
+    until(async || cluster.disk("eu-1").chunks.ids().len() >= 12).await;
+    assert!(slots(cluster.node("us-1")).is_rebuilding().unwrap());
     cluster.stop().await;
 }

@@ -52,9 +52,11 @@ pub fn restrict(directory: &Path) {
     }
 }
 
+/// Skips the contents of a private directory, which other users cannot reach. Every start would
+/// otherwise inspect millions of shard files.
 fn restrict_tree(path: &Path, metadata: &Metadata) -> io::Result<()> {
     restrict_one(path, metadata)?;
-    if metadata.is_dir() {
+    if metadata.is_dir() && metadata.mode() & SHARED != 0 {
         for entry in fs::read_dir(path)? {
             let entry = entry?;
             restrict_tree(&entry.path(), &entry.metadata()?)?;
@@ -86,4 +88,25 @@ pub fn check_owner(directory: &Path) -> io::Result<()> {
     };
     let message = format!("{} belongs to another user: {advice}", directory.display());
     Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_shared_directories_are_traversed() {
+        for (directory_mode, expected) in [(0o755, 0o600), (0o700, 0o644)] {
+            let data = tempfile::tempdir().unwrap();
+            let shards = data.path().join("shards");
+            let file = shards.join("file");
+            fs::create_dir(&shards).unwrap();
+            fs::write(&file, "").unwrap();
+            fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+            fs::set_permissions(&shards, Permissions::from_mode(directory_mode)).unwrap();
+            restrict(data.path());
+            let modes = [shards, file].map(|path| path.metadata().unwrap().mode() & 0o777);
+            assert_eq!(modes, [0o700, expected]);
+        }
+    }
 }

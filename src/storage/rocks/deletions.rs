@@ -60,6 +60,8 @@ pub(crate) struct Deletions {
     is_truncated: [AtomicBool; Family::ALL.len()],
     /// Remaining calls in which the logs are compacted.
     log_rounds: AtomicU64,
+    /// Whether [`Family::Chunks`] had many new deletions in the previous call.
+    were_queues_busy: AtomicBool,
 }
 
 impl Deletions {
@@ -94,9 +96,15 @@ impl Deletions {
         if has_ended {
             self.log_rounds.fetch_sub(1, Ordering::Relaxed);
         }
+        // Uploads constantly delete entries of the chunk queues, and regular compactions remove
+        // those markers. The whole family is rewritten only once the deletions have stopped.
+        let are_queues_busy = self.is_worth_a_flush(Family::Chunks);
+        let were_queues_busy = self.were_queues_busy.swap(are_queues_busy, Ordering::Relaxed);
         let mut due = Vec::new();
         for family in Family::ALL {
-            if !has_ended && !self.is_worth_a_flush(family) {
+            let has_queues = family == Family::Chunks;
+            let needs_flush = has_ended || self.is_worth_a_flush(family) || (has_queues && were_queues_busy);
+            if !needs_flush {
                 continue;
             }
             db.flush_cf(handle(db, family))?;
@@ -107,7 +115,8 @@ impl Deletions {
             let is_truncated_log =
                 LOG_FAMILIES.contains(&family) && self.is_truncated[family as usize].load(Ordering::Relaxed);
             let is_due = has_many_keys || has_many_bytes || (has_ended && is_truncated_log);
-            if is_due && self.has_room(db, family, free_bytes) {
+            let is_postponed = has_queues && are_queues_busy;
+            if is_due && !is_postponed && self.has_room(db, family, free_bytes) {
                 due.push(family);
             }
         }
@@ -260,6 +269,17 @@ mod tests {
         store.write(&[truncation], Durability::Deferred).unwrap();
         store.reclaim().unwrap();
         assert_eq!(flushed_bytes(&store, Family::Log), 0);
+    }
+
+    #[test]
+    fn chunk_family_is_compacted_once_its_deletions_stop() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&dir);
+        write(&store, DELETIONS_MIN, |set, key| set.delete(Family::Chunks, key));
+        store.reclaim().unwrap();
+        assert!(flushed_bytes(&store, Family::Chunks) > 30_000);
+        store.reclaim().unwrap();
+        assert_eq!(flushed_bytes(&store, Family::Chunks), 0);
     }
 
     #[test]

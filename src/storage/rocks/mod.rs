@@ -378,6 +378,7 @@ impl Store for RocksStore {
         let db = self.engine()?;
         let codec = &self.resources.codec;
         let mut options = ReadOptions::default();
+        options.set_prefix_same_as_start(self.resources.can_filter_scan(family, from, to));
         options.set_iterate_upper_bound(codec.encode_key(family, to));
         let mut iterator = db.raw_iterator_cf_opt(handle(&db, family), options);
         iterator.seek(codec.encode_key(family, from));

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
 use atoll_runtime::env::store::Family;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
@@ -137,6 +138,19 @@ impl Resources {
         self.cache.get_usage() as u64
     }
 
+    /// Returns the length of the key prefixes in the Bloom filters of `family`. Reading the
+    /// references of a chunk is a scan, which would otherwise load a block from every level.
+    fn filtered_prefix_len(&self, family: Family) -> Option<usize> {
+        // The encrypted keys of a chunk have no common prefix.
+        (family == Family::References && !self.codec.needs_comparator(family)).then_some(ChunkId::BYTES)
+    }
+
+    /// Returns whether all keys in `from..to` share a prefix that the Bloom filters cover.
+    pub(crate) fn can_filter_scan(&self, family: Family, from: &[u8], to: &[u8]) -> bool {
+        let prefix = self.filtered_prefix_len(family).and_then(|len| from.get(..len));
+        prefix.is_some_and(|prefix| to.starts_with(prefix))
+    }
+
     /// Returns the database-wide options.
     pub(crate) fn database(&self) -> Options {
         let mut options = Options::default();
@@ -177,6 +191,8 @@ impl Resources {
         options.set_stats_persist_period_sec(0);
         // Reading every file's statistics would make the open time proportional to the file count.
         options.set_skip_stats_update_on_db_open(true);
+        // By default, prefix filters would also hide keys from scans that span several prefixes.
+        options = with_option_string(&mut options, "prefix_seek_opt_in_only=true".to_owned());
         // Preallocation takes 40 MiB per store, and does not make a sync any faster.
         with_option_string(&mut options, "allow_fallocate=false".to_owned())
     }
@@ -208,18 +224,26 @@ impl Resources {
             | Family::Names
             | Family::Idempotency
             | Family::Chunks
+            | Family::References
             | Family::Search
             | Family::Packs => true,
             // These are mostly scanned, and point reads target keys that exist.
-            Family::Log | Family::ConflictLog | Family::Raft | Family::Staging | Family::References => false,
+            Family::Log | Family::ConflictLog | Family::Raft | Family::Staging => false,
         };
         let mut options = with_tombstone_limit(&mut self.base_options());
         if let Some(bytes) = insert_hint_prefix_len(family) {
             options = with_insert_hints(&mut options, bytes);
         }
-        if family == Family::Rows {
-            // Every write reads the previous row. A memtable Bloom filter rules out most new keys
-            // with one probe, whereas a search costs as much as an insert.
+        if let Some(bytes) = self.filtered_prefix_len(family) {
+            let extractor = format!("prefix_extractor=rocksdb.FixedPrefix.{bytes}");
+            options = with_option_string(&mut options, extractor);
+        }
+        if matches!(
+            family,
+            Family::Rows | Family::Chunks | Family::References | Family::Packs
+        ) {
+            // Most reads are for keys that the memtable does not contain. A Bloom filter rules out
+            // such a key with one probe, whereas a search costs as much as an insert.
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(0.02);
         }

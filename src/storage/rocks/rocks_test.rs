@@ -3,6 +3,7 @@
 use std::fs;
 use std::ops::ControlFlow;
 
+use atoll_core::model::objects::object::ChunkId;
 use tempfile::TempDir;
 
 use super::*;
@@ -320,5 +321,40 @@ fn open_files_follow_the_descriptors_and_the_cache() {
         drop(RocksStore::open(dir.path(), config).unwrap());
         let log = fs::read_to_string(database_dir(dir.path()).join("LOG")).unwrap();
         assert!(log.contains(&format!("max_open_files: {expected}\n")));
+    }
+}
+
+#[test]
+fn prefix_filters_hide_no_references() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
+    let db = store.engine().unwrap();
+    let key = |chunk: u8, suffix: &[u8]| [&[chunk; ChunkId::BYTES][..], suffix].concat();
+    // Each chunk is in some of two files and the memtable, according to the bits of its number.
+    for bit in [1_u8, 2, 4] {
+        db.flush_cf(handle(&db, Family::References)).unwrap();
+        let mut set = WriteSet::new();
+        for chunk in (0..16_u8).filter(|chunk| chunk & bit != 0) {
+            set.put(Family::References, &key(chunk, &[bit]), &[]);
+        }
+        store.write(&[set], Durability::Deferred).unwrap();
+    }
+    let view = store.view().unwrap();
+    for (first, last) in (0..16_u8).flat_map(|chunk| [(chunk, chunk), (chunk, 15)]) {
+        let from = key(first, &[]);
+        let to = key(last, &[u8::MAX]);
+        let is_filtered = store.resources.can_filter_scan(Family::References, &from, &to);
+        assert_eq!(is_filtered, first == last);
+        let mut found = 0;
+        let mut count = |_: &[u8], _: &[u8]| {
+            found += 1;
+            ControlFlow::Continue(())
+        };
+        store.scan(Family::References, &from, &to, &mut count).unwrap();
+        let page = view
+            .page(Family::References, &from, &to, limits::PAGE_BYTES)
+            .unwrap();
+        let expected: u32 = (first..=last).map(|chunk| (chunk % 8).count_ones()).sum();
+        assert_eq!([found, page.entries.len()], [expected as usize; 2]);
     }
 }

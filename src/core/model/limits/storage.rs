@@ -80,9 +80,10 @@ pub const TRACED_COMMITS_MAX: usize = 1024;
 /// no-op writes can attach their traces to the latest commit.
 pub const TRACES_PER_COMMIT_MAX: usize = 16;
 
-/// Write-ahead log size at which the oldest column family is flushed. Crash recovery replays the
-/// log at 100 MB/s or more, which uses 3 s of the 5 s restart budget.
-pub const STORE_WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// Write-ahead log size at which the oldest column family is flushed. Bounds crash recovery, which
+/// replays small random keys at only about 15 MB/s. A lower limit would shrink the flushes of the
+/// default memtables (decision 0150).
+pub const STORE_WAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
 
 /// Number of range tombstones at which a memtable is flushed. Readers block while the tombstones
 /// are sorted.

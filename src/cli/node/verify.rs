@@ -33,7 +33,7 @@ use crate::units;
 #[command(
     after_help = "Without --data, checks every object version in the region of --endpoint, and lists the versions whose data is on no node of any region. A version is reported as unknown instead of lost if a node is unreachable. Exits with 0 if all data exists and 1 otherwise.
 
-With --data, reads all data and checks that rows decode, digests match a full scan, the listing and search indexes match the rows, logs have no gaps, and object chunks are intact. Exits with 0 if all checks pass and 1 otherwise. The node must be stopped.
+With --data, reads all data and checks that rows decode, digests match a full scan, the listing and search indexes match the rows, logs have no gaps, and object chunks are intact. Exits with 0 if all checks pass, and with 1 if a check fails or needs other nodes. The node must be stopped.
 
 Chunks that the node has yet to fetch or remove are reported, but count as errors only with --strict. Objects with missing or corrupt chunks are listed by bucket, key and version.
 
@@ -147,7 +147,7 @@ fn to_json(report: &VerifyReport, passed: bool) -> serde_json::Value {
             serde_json::json!({"bucket": bucket, "key": key, "version": version})
         }).collect::<Vec<_>>(),
         "incomplete_objects_truncated": chunks.has_more_incomplete,
-        "ok": passed, "findings": report.findings,
+        "ok": passed && report.is_complete(), "errors_found": !passed, "findings": report.findings,
     })
 }
 
@@ -169,6 +169,7 @@ fn show(
     let is_complete = report.is_complete() && copies.iter().all(|(_, report)| report.is_complete());
     let mut json = to_json(report, passed);
     json["complete"] = is_complete.into();
+    json["ok"] = (passed && is_complete).into();
     let mut sections = vec![describe(report, is_strict)];
     for (copy, report) in copies {
         json["placements"][copy.to_string()] = to_json(report, report.passed(is_strict));
@@ -185,7 +186,7 @@ fn show(
     // The exit code reports the result even if stdout is closed.
     match print_line(&text) {
         Err(error) if !matches!(error, CliError::OutputClosed) => error.report(),
-        _ if passed => ExitCode::SUCCESS,
+        _ if passed && is_complete => ExitCode::SUCCESS,
         _ => ExitCode::FAILURE,
     }
 }
@@ -304,6 +305,9 @@ mod tests {
         report.chunks.unused = ChunkExamples::default();
         report.is_catalog_sharded = true;
         assert!(describe(&report, true).ends_with("verification incomplete, no errors found"));
+        assert_eq!(show(&report, &[], true, true), ExitCode::FAILURE);
+        let json = to_json(&report, true);
+        assert!(json["ok"] == false && json["errors_found"] == false, "{json}");
         report.chunks.corrupt = some("chunk d is corrupt");
         assert!(!report.passed(false));
     }

@@ -346,10 +346,10 @@ async fn encrypted_slots_survive_a_restart_and_offline_verification_reports_its_
         let [data, config, certs] =
             [node.data(), node.config(), node.certificates()].map(|path| path.display().to_string());
         let report = atoll(&["verify", "--data", &data, "--config", &config, "--certs", &certs])
-            .expect(0)
+            .expect(1)
             .stdout;
         assert!(
-            report.contains("NOT VERIFIED") && !report.contains("passed"),
+            report.contains("NOT VERIFIED") && report.contains("incomplete, no errors found"),
             "{report}"
         );
         has_unverified |= !report.contains("whether 0 referenced");

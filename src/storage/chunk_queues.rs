@@ -22,24 +22,40 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::chunk_references::reference_key;
-use crate::database::{Database, continue_if};
+use crate::database::{Database, continue_if, run_in_place};
 use crate::new_references::ReferenceQueue;
 use crate::partition::{ReadError, scan};
 
 /// Maximum time for which a manifest on a stalled disk blocks the queues.
 const MANIFEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of seeks that may block a runtime thread. Takes a few milliseconds with a cold cache.
+const INLINE_SEEKS_MAX: usize = 16;
 
 /// Adds a chunk to all queues when `set` is written.
 pub(crate) fn record_change(set: &mut WriteSet, id: &ChunkId) {
     set.put(Family::Chunks, &ChunkQueue::Inbox.key(id), &[]);
 }
 
-/// Like [`record_change`], but ignores a chunk that has no reference or marker on this node.
-pub(crate) fn record_if_known(store: &dyn Store, set: &mut WriteSet, id: &ChunkId) -> Result<(), ReadError> {
-    scan(store, Family::References, &ReferenceKey::range(id), |_, _| {
-        record_change(set, id);
-        Ok(ControlFlow::Break(()))
-    })
+/// Like [`record_change`], but ignores the chunks that have no reference or marker on this node.
+pub(crate) fn record_if_known(
+    store: &dyn Store,
+    set: &mut WriteSet,
+    ids: &[ChunkId],
+) -> Result<(), ReadError> {
+    let mut record = || -> Result<(), ReadError> {
+        for id in ids {
+            scan(store, Family::References, &ReferenceKey::range(id), |_, _| {
+                record_change(set, id);
+                Ok(ControlFlow::Break(()))
+            })?;
+        }
+        Ok(())
+    };
+    if ids.len() > INLINE_SEEKS_MAX {
+        run_in_place(record)
+    } else {
+        record()
+    }
 }
 
 /// Up to [`limits::CHUNK_PAGE_MAX`] entries of a queue.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use atoll_runtime::env::blocking::{BlockingTaskError, BlockingWork};
 use atoll_runtime::env::store::{Committer, Durability, Store, StoreError, WriteSet, commit};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 
 /// A store, its single writer and the executor for slow reads. Cheap to clone. The store stays open
@@ -72,5 +73,33 @@ pub(crate) fn continue_if(should_continue: bool) -> ControlFlow<()> {
         ControlFlow::Continue(())
     } else {
         ControlFlow::Break(())
+    }
+}
+
+/// Runs long work that cannot use [`Database::run`] because its caller is synchronous. The other
+/// tasks of this runtime thread, such as heartbeats, move to another thread first.
+pub(crate) fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
+    let runtime = Handle::try_current();
+    if runtime.is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn work_in_place_does_not_block_other_tasks() {
+        let task = tokio::spawn(async {
+            let (sender, receiver) = std::sync::mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            run_in_place(|| receiver.recv_timeout(Duration::from_secs(30)))
+        });
+        task.await.unwrap().unwrap();
     }
 }

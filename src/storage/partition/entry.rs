@@ -327,9 +327,7 @@ impl<'a> EntryBuilder<'a> {
         rows.put_names(&overlay.summaries);
         let usage = rows.put_usage(usage);
         record_releases(&mut self.writes, &overlay);
-        for chunk in &self.unpacked {
-            record_if_known(self.rows.store, &mut self.writes, chunk)?;
-        }
+        record_if_known(self.rows.store, &mut self.writes, &self.unpacked)?;
         for losing_version in overlay.losing_versions {
             inject_bug!(SkipConflictLog, break);
             let key = ConflictLogKey {

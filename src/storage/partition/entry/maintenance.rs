@@ -15,6 +15,7 @@ use atoll_runtime::env::store::Family;
 use bytes::Bytes;
 
 use super::{DELIVERED_RULE_ID, EntryBuilder, EntryError};
+use crate::database::run_in_place;
 use crate::pack_catalog::PackCatalog;
 use crate::partition::purge_index::PurgeBatch;
 use crate::partition::rows::ReadError;
@@ -46,7 +47,9 @@ impl EntryBuilder<'_> {
 
     /// Changes the pack catalog, unless the change's condition fails.
     pub fn change_pack(&mut self, change: Box<PackChange>) -> Result<(), EntryError> {
-        self.unpacked = PackCatalog::local(self.rows.store).apply(&change, &mut self.writes)?;
+        // A change can read the index entries of thousands of chunks.
+        let catalog = PackCatalog::local(self.rows.store);
+        self.unpacked = run_in_place(|| catalog.apply(&change, &mut self.writes))?;
         self.entry.pack_change = Some(change);
         Ok(())
     }

@@ -207,6 +207,52 @@ pub fn needed_after(
     Ok((needed, next))
 }
 
+/// Chunks with the partitions that need them, and the cursor of the following page.
+type NeededPage = (BTreeSet<(ChunkId, PartitionId)>, Option<ChunkId>);
+
+/// Combines [`needed_after`] and [`partitions_needing`] without a seek for each chunk.
+pub fn partitions_after(store: &dyn Store, after: Option<ChunkId>) -> Result<NeededPage, StoreError> {
+    let all = ReferenceKey::full_range();
+    let from = after.map_or(all.from, |after| ReferenceKey::range(&after).to);
+    let mut needed = BTreeSet::new();
+    let mut listed = BTreeMap::<ChunkId, Vec<ChunkId>>::new();
+    let mut count = 0;
+    let mut last = None;
+    let mut next = None;
+    store.scan(Family::References, &from, &all.to, &mut |key, _| {
+        let Ok(ReferenceKey { chunk, referrer }) = ReferenceKey::decode(key) else {
+            return ControlFlow::Continue(());
+        };
+        if last != Some(chunk) {
+            if count == limits::CHUNK_PAGE_MAX {
+                next = last;
+                return ControlFlow::Break(());
+            }
+            count += 1;
+            last = Some(chunk);
+        }
+        match referrer {
+            Referrer::Row(row) => {
+                needed.insert((chunk, row.partition));
+            }
+            Referrer::Manifest(manifest) if manifest != chunk => {
+                listed.entry(manifest).or_default().push(chunk)
+            }
+            _ => {}
+        }
+        ControlFlow::Continue(())
+    })?;
+    for (manifest, chunks) in listed {
+        visit_referrers(store, &manifest, |referrer, _| {
+            if let Some(Referrer::Row(row)) = referrer {
+                needed.extend(chunks.iter().map(|chunk| (*chunk, row.partition)));
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok((needed, next))
+}
+
 /// Returns the partitions whose rows reference a chunk, directly or through a manifest.
 pub fn partitions_needing(store: &dyn Store, chunk: &ChunkId) -> Result<BTreeSet<PartitionId>, StoreError> {
     let mut partitions = BTreeSet::new();

@@ -105,7 +105,7 @@ pub use change_feed::{ChangeFeed, ChangeSet, ChangedKeys};
 pub use chunk_demand::{DemandReader, expired_accesses};
 pub use chunk_markers::Garbage;
 pub use chunk_queues::{ChunkQueues, QueuePage};
-pub use chunk_references::{needed_after, partitions_needing, rows_needing};
+pub use chunk_references::{needed_after, partitions_after, partitions_needing, rows_needing};
 pub use chunk_sweeps::InDoubt;
 pub use chunks::FileChunks;
 #[cfg(any(test, feature = "testing"))]

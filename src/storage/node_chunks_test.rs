@@ -164,6 +164,28 @@ fn encode_manifest(chunks: &[ChunkId]) -> Bytes {
 }
 
 #[tokio::test]
+async fn pages_of_partitions_list_each_needed_chunk_once() {
+    let fixture = Fixture::new();
+    let chunk = |number: u32| ChunkId::in_default_scope(&number.to_le_bytes());
+    let mut expected: Vec<_> = (2..1500).map(chunk).collect();
+    fixture.put_manifest(&[chunk(0)]).await;
+    expected.push(fixture.put_manifest(&[chunk(1), chunk(2)]).await);
+    fixture.add_references(1, &expected);
+    fixture.add_references(2, &expected);
+    expected.push(chunk(1));
+    expected.sort_unstable();
+    let (first, next) = crate::partitions_after(&*fixture.store, None).unwrap();
+    let (second, end) = crate::partitions_after(&*fixture.store, next).unwrap();
+    assert_eq!(end, None);
+    assert!(
+        first
+            .into_iter()
+            .chain(second)
+            .eq(expected.into_iter().map(|id| (id, P)))
+    );
+}
+
+#[tokio::test]
 async fn unreferenced_chunk_is_removed_after_grace_period() {
     let fixture = Fixture::new();
     let chunk = fixture.put(b"a").await;

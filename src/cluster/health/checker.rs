@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::health::conditions::Conditions;
-use crate::health::durability::{DurabilityCache, DurabilityReport};
+use crate::health::durability::{DatedSurvey, DurabilityCache, DurabilityReport};
 use crate::health::monitor::{DISK_FULL_REASON, DISK_STALLED_REASON, HealthMonitor, HealthReport};
 use crate::health::overview::{Leaderless, RegionOverview, join_node_names, overview};
 use crate::health::scrub::ScrubState;
@@ -75,6 +75,7 @@ impl HealthChecker {
                     peer.discount_pause(pause_ms, now);
                 }
                 self.nodes.discount_pause(pause_ms, now);
+                self.durability.on_unreachable(self.identity.node);
             }
             self.gather(now)
         });
@@ -97,12 +98,64 @@ impl HealthChecker {
         self.conditions.losses.nodes_since(self.identity.node, start)
     }
 
+    /// Records the unreachable nodes. Without a quorum, this node may itself be unreachable.
+    fn record_outages(&self, failures: &SuspectedFailures) {
+        for node in &failures.suspected {
+            self.durability.on_unreachable(*node);
+        }
+        if !failures.without_quorum.is_empty() {
+            self.durability.on_unreachable(self.identity.node);
+        }
+    }
+
+    /// Returns the nodes that a survey omitted as unreachable, and that are reachable again.
+    pub fn returned_since(&self, survey: &DatedSurvey) -> BTreeSet<NodeId> {
+        let now = self.clock.tick();
+        let mut nodes = self.durability.missed_by(survey);
+        nodes.retain(|node| {
+            let failures = self.groups.unreachable_nodes();
+            if *node == self.identity.node {
+                return failures.without_quorum.is_empty();
+            }
+            // A removed node is not suspected either.
+            let view = self.nodes.view(node, now);
+            !failures.suspected.contains(node)
+                && view.is_some_and(|view| view.last_seen_at.is_some())
+                && !self.nodes.has_expired_heartbeat(node, now)
+        });
+        nodes
+    }
+
+    /// Describes the findings of a survey. If a node has returned since, the missing copies are
+    /// uncertain, but the region stays degraded until another survey confirms them.
+    fn survey_conditions(&self, survey: &DatedSurvey) -> Vec<Condition> {
+        let mut conditions = survey.result.findings.conditions();
+        let returned = self.returned_since(survey);
+        if returned.is_empty() {
+            return conditions;
+        }
+        let worst = conditions
+            .iter()
+            .find(|condition| condition.severity == Severity::AtRisk);
+        let pending = worst.map(|condition| Condition {
+            subject: condition.subject,
+            severity: Severity::Warning,
+            summary: format!(
+                "the redundancy is unknown: no survey has finished since {} returned",
+                join_node_names(&returned)
+            ),
+            remedy: "A survey starts automatically. Run `atoll node check` before you stop a node."
+                .to_owned(),
+        });
+        conditions.retain(|condition| condition.severity == Severity::Lost);
+        conditions.extend(pending);
+        conditions
+    }
+
     /// Returns the conditions of this engine, including the findings of the latest survey.
     pub(crate) fn engine_conditions(&self) -> Vec<Condition> {
         let survey = self.durability.survey();
-        let surveyed = survey
-            .iter()
-            .flat_map(|survey| survey.result.findings.conditions());
+        let surveyed = survey.iter().flat_map(|survey| self.survey_conditions(survey));
         surveyed
             .chain(self.conditions.all())
             .chain(self.conditions.probe())
@@ -158,6 +211,7 @@ impl HealthChecker {
             .ids()
             .all(|partition| self.partitions.read(partition, |view| view.vector.is_empty()));
         let region = self.overview();
+        self.record_outages(&region.failures);
         let mut blockers = self.local_blockers();
         blockers.extend(lost_majority(&region.failures));
         let (critical, noncritical): (Vec<_>, Vec<_>) = self

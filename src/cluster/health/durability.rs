@@ -1,7 +1,8 @@
 //! The latest survey of the region's redundancy, and the report that all displays derive from it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_client::admin::health::HealthProblem;
 use atoll_core::format::SurveyResult;
@@ -14,6 +15,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::health::checker::HealthChecker;
+
+/// Bound on the time between two nodes' observations that a third node has returned.
+const RETURN_SKEW_MAX: Duration = Duration::from_secs(2);
 
 /// A survey and the time at which it started.
 #[derive(Debug, Clone)]
@@ -39,6 +43,8 @@ pub struct RegionDurabilityView {
 pub struct DurabilityCache {
     pub created_at: Instant,
     pub view: Mutex<RegionDurabilityView>,
+    /// The last time at which each node was unreachable.
+    outages: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Default for DurabilityCache {
@@ -52,11 +58,27 @@ impl DurabilityCache {
         Self {
             created_at: Instant::now(),
             view: Mutex::default(),
+            outages: Mutex::default(),
         }
     }
 
     pub fn survey(&self) -> Option<DatedSurvey> {
         self.view.lock().survey.clone()
+    }
+
+    /// Records that a node is unreachable now.
+    pub fn on_unreachable(&self, node: NodeId) {
+        self.outages.lock().insert(node, Instant::now());
+    }
+
+    /// Returns the nodes that a survey omitted because they were unreachable. Excludes a node that
+    /// sent heartbeats but failed to respond, whose copies are probably still unavailable.
+    pub(super) fn missed_by(&self, survey: &DatedSurvey) -> BTreeSet<NodeId> {
+        let mut outages = self.outages.lock().clone();
+        outages.retain(|node, at| {
+            !survey.result.nodes.contains(node) && *at + RETURN_SKEW_MAX >= survey.started_at
+        });
+        outages.into_keys().collect()
     }
 
     /// Stores a survey, unless it started before the stored survey or before this node. Returns
@@ -239,8 +261,10 @@ impl DurabilityReport {
         let now = checker.clock.tick();
         // Removing a failed node ends its suspicion, but must not make the survey valid again.
         let is_down = |node: &NodeId| down.contains(node) || checker.nodes.has_expired_heartbeat(node, now);
-        let is_current =
-            !survey.result.nodes.iter().any(is_down) && checker.losses_since(survey.started_at).is_empty();
+        let has_returned = !checker.returned_since(survey).is_empty();
+        let is_current = !has_returned
+            && !survey.result.nodes.iter().any(is_down)
+            && checker.losses_since(survey.started_at).is_empty();
         let best = if is_current {
             DurabilityState::Complete
         } else {
@@ -249,12 +273,18 @@ impl DurabilityReport {
         for (kind, tally) in &survey.result.findings.tallies {
             // The pack catalog counts as a part of the system partition.
             let catalog = u64::from(*kind == Subject::Rows && survey.result.findings.has_pending_slots);
+            // A node that has returned may have the copies that the survey did not find.
+            let state = if has_returned && tally.lost == 0 {
+                DurabilityState::Unknown
+            } else {
+                tally.state().max(best)
+            };
             self.data.push(DataDurability {
                 failure_tolerance: tally.tolerance.filter(|_| is_current),
                 total: tally.total,
                 remote: tally.remote,
                 rebuilding: tally.rebuilding.max(catalog).saturating_add(tally.remote),
-                ..DataDurability::new(*kind, placement, tally.state().max(best))
+                ..DataDurability::new(*kind, placement, state)
             });
         }
     }

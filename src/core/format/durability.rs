@@ -101,6 +101,9 @@ pub struct SurveyStep {
     /// The partitions whose chunks the node counts.
     pub counted: PartitionSet,
     pub scope: SurveyScope,
+    /// The [`SurveyCounts::tolerances`] that the sender has recorded. A chunk with a lower tolerance
+    /// stays queued, because the response may be lost.
+    pub recorded: BTreeMap<Subject, usize>,
     pub check: Option<Check>,
     pub after: Option<ChunkId>,
 }

@@ -1,12 +1,15 @@
 //! Tests that surveys find missing copies in running regions, and that commands respect them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::health::DatedSurvey;
 use atoll_cluster::rpc::{Rpc as _, calls};
 use atoll_core::format::{
     DurabilityRequest, HeldPartitions, SurveyCounts, SurveyRoster, SurveyScope, SurveyStep,
 };
 use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::durability::DurabilityState;
 use atoll_core::model::health::Subject;
 use atoll_core::model::partitions::PartitionSet;
 use atoll_node::NodePorts;
@@ -114,11 +117,12 @@ async fn lost_object_of_a_placement_is_reported_but_named_only_within_it() {
     node.s3("PUT /people", &[], "").await.expect(200);
     upload(node, "people").await;
     let reasons = verdict(node, "destroy", "us-1").await["reasons"].to_string();
-    assert!(reasons.contains("placement p: 1 replicated chunk"), "{reasons}");
+    assert!(reasons.contains("placement p: 1 chunk"), "{reasons}");
 
     node.disk.placement("p").unwrap().chunks.clear();
     let global = survey(node).await;
     assert_eq!(global["durability"]["state"], "lost");
+    assert!(global.to_string().contains("can supply 1 chunk"), "{global}");
     assert!(!global.to_string().contains("people"), "{global}");
     let placed = node
         .api("GET /v1/cluster/durability", &[("atoll-placement", "p")], "")
@@ -300,8 +304,8 @@ async fn decommission_repairs_a_corrupt_last_copy() {
     cluster.stop().await;
 }
 
-/// Runs a survey of changes in a region with one node.
-async fn survey_changes(node: &ClusterNode) -> SurveyCounts {
+/// Runs a survey of changes in a region with one node, given the recorded tolerance of its chunks.
+async fn survey_changes(node: &ClusterNode, recorded: usize) -> SurveyCounts {
     let inventory = &node.services().inventory;
     let id = inventory.identity.node;
     let counted = PartitionSet::all(inventory.identity.partitions);
@@ -322,6 +326,7 @@ async fn survey_changes(node: &ClusterNode) -> SurveyCounts {
         roster,
         counted,
         scope: SurveyScope::Changed,
+        recorded: [(Subject::Chunks, recorded)].into(),
         check: None,
         after: None,
     };
@@ -334,12 +339,14 @@ async fn survey_of_changes_examines_only_new_and_incomplete_chunks() {
     let cluster = TestCluster::single_node().start_with_bucket().await;
     let node = &cluster[0];
     let examined = async || {
-        let tallies = survey_changes(node).await.findings.tallies;
+        let tallies = survey_changes(node, 0).await.findings.tallies;
         tallies
             .get(&Subject::Chunks)
             .map(|tally| (tally.total, tally.lost))
     };
     upload(node, "photos").await;
+    // The chunk stays queued until the surveying node has recorded its lower tolerance.
+    assert_eq!(survey_changes(node, 1).await.tolerances[&Subject::Chunks], 0);
     assert_eq!(examined().await, Some((1, 0)));
     assert_eq!(examined().await, None);
 
@@ -364,5 +371,35 @@ async fn divided_survey_finds_a_lost_object() {
         .for_each(|node| node.disk.chunks.mark_full());
     cluster.nodes().iter().for_each(|node| node.disk.chunks.clear());
     assert_eq!(survey(&cluster[3]).await["objects"][0]["state"], "lost");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survey_that_omitted_a_returned_node_is_unknown_and_is_repeated() {
+    let builder = TestCluster::builder().region("us", 3).partitions(1);
+    let cluster = builder.start_with_bucket().await;
+    upload(&cluster[0], "photos").await;
+    let checker = Arc::clone(&cluster[0].services().inventory.health_checker);
+    let mut result = Arc::unwrap_or_clone(checker.durability.survey().unwrap().result);
+    result.nodes.remove(&cluster[2].id);
+    result
+        .findings
+        .tallies
+        .entry(Subject::Chunks)
+        .or_default()
+        .unavailable = 1;
+    checker.durability.on_unreachable(cluster[2].id);
+    assert!(checker.durability.publish(DatedSurvey {
+        result: Arc::new(result),
+        started_at: tokio::time::Instant::now(),
+    }));
+    let report = checker.durability_report();
+    assert_eq!(
+        (report.state, report.failure_tolerance),
+        (DurabilityState::Unknown, None)
+    );
+    assert!(report.problems[0].summary.contains("us-3 returned"), "{report:?}");
+    until(async || checker.durability_report().state == DurabilityState::Complete).await;
+    drop(checker);
     cluster.stop().await;
 }

@@ -93,11 +93,11 @@ async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         api.surveyor.try_refresh().await;
     }
     let checker = &api.health_checker;
-    let survey = checker
-        .durability
-        .survey()
-        .map(|survey| survey.result)
-        .unwrap_or_default();
+    let latest = checker.durability.survey();
+    let is_current = latest
+        .as_ref()
+        .is_some_and(|survey| checker.returned_since(survey).is_empty());
+    let survey = latest.map(|survey| survey.result).unwrap_or_default();
     let lost = survey
         .lost
         .iter()
@@ -105,6 +105,7 @@ async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let unavailable = survey
         .unavailable
         .iter()
+        .filter(|_| is_current)
         .map(|row| describe_object(row, RedundancyState::Unavailable));
     Ok(responses::json(&RegionDurability {
         region: api.identity.region.to_string(),

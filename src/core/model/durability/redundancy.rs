@@ -100,7 +100,8 @@ pub(super) fn quantity(subject: Subject, count: u64) -> String {
         Subject::Rows => "partition",
         Subject::Shards => "erasure-coded chunk",
         Subject::Cold => "cold chunk",
-        _ => "replicated chunk",
+        // A packed chunk whose catalog rows are lost is indistinguishable from a replicated chunk.
+        _ => "chunk",
     };
     let suffix = if count == 1 { "" } else { "s" };
     format!("{count} {unit}{suffix}")

@@ -6,17 +6,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_cluster::rpc::broadcast;
 use atoll_core::format::{SurveyCounts, SurveyRoster, SurveyScope};
 use atoll_core::model::health::Subject;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::partitions::PartitionSet;
 use tokio::time::Instant;
 
-use crate::admin::durability::census::Census;
+use crate::admin::durability::census::{Census, CensusError};
 use crate::admin::durability::inventory::Inventory;
 use crate::admin::durability::monitor::DATING_ERROR_MAX;
+use crate::admin::durability::outages::Outage;
 use crate::admin::durability::shares::{self, Shares};
+use crate::admin::durability::surveyor::REFRESH_CHUNKS_MAX;
 
 /// Interval between full surveys for each chunk on a node, so that their average cost is constant.
 const INTERVAL_PER_CHUNK_MS: u64 = 50;
@@ -100,6 +101,7 @@ impl Baseline {
 pub(super) struct SurveyHistory {
     baseline: Option<Baseline>,
     drained_at: Option<Instant>,
+    outage: Outage,
 }
 
 impl SurveyHistory {
@@ -109,6 +111,7 @@ impl SurveyHistory {
     }
 
     pub(super) fn on_full_survey(&mut self, started_at: Instant, layout: Layout, counts: &SurveyCounts) {
+        self.outage.end();
         let tallies = counts.findings.tallies.iter();
         let chunks = tallies.filter(|(subject, _)| **subject != Subject::Rows);
         self.baseline = (!counts.has_unqueued).then(|| Baseline {
@@ -122,6 +125,15 @@ impl SurveyHistory {
         });
     }
 
+    /// Keeps the baseline of a large region during a brief outage. Otherwise forces a full survey.
+    fn postpone(&mut self, baseline: Baseline) -> Result<Option<SurveyCounts>, CensusError> {
+        if baseline.totals.values().sum::<u64>() > REFRESH_CHUNKS_MAX && self.outage.is_brief() {
+            self.baseline = Some(baseline);
+            return Err(CensusError::Postponed);
+        }
+        Ok(None)
+    }
+
     /// Surveys the queued chunks, and returns the counts for all chunks. Returns `None` if a full
     /// survey is required.
     pub(super) async fn survey_changes(
@@ -129,41 +141,77 @@ impl SurveyHistory {
         census: &Census<'_>,
         layout: &Layout,
         shares: Option<&Shares>,
-    ) -> Option<SurveyCounts> {
+    ) -> Result<Option<SurveyCounts>, CensusError> {
         let inventory = census.inventory;
-        let members = census.roster.members.len();
-        // A failed survey has dequeued chunks whose tolerance is unknown, and leaves no baseline.
-        let mut baseline = self.baseline.take()?;
-        if baseline.layout != *layout || baseline.precedes_loss(inventory) {
-            return None;
+        let members = &census.roster.members;
+        let baseline = self.baseline.take();
+        let Some(mut baseline) = baseline.filter(|baseline| !baseline.precedes_loss(inventory)) else {
+            return Ok(None);
+        };
+        let [earlier_members, ..] = &baseline.layout.nodes;
+        if !earlier_members.is_subset(members) || census.counts.findings.has_lost_quorum {
+            return self.postpone(baseline);
         }
+        let Some(shares) = shares.filter(|_| baseline.layout == *layout) else {
+            return Ok(None);
+        };
         let is_drained = self.drained_at.get_or_insert_with(Instant::now).elapsed() < DRAIN_INTERVAL;
-        if is_drained && baseline.is_expired(census.factor, members) {
-            return None;
+        if is_drained && baseline.is_expired(census.factor, members.len()) {
+            return Ok(None);
         }
-        let mut counts = shares::collect(census, shares?.clone(), SurveyScope::Changed)
-            .await
-            .ok()?;
+        let recorded = baseline.counts.tolerances.clone();
+        let collected = shares::collect(census, shares.clone(), SurveyScope::Changed, recorded).await;
+        let Ok(mut counts) = collected else {
+            return self.postpone(baseline);
+        };
         self.drained_at = Some(Instant::now());
         baseline.extend(&mut counts);
         // The result is dated at this survey's start, so no earlier loss may remain unreported.
-        let reports = broadcast(census.roster.members.clone(), |node| inventory.report(node));
-        let has_all_reports = reports.responses().await.iter().all(Option::is_some);
-        if !has_all_reports
-            || counts.has_unqueued
-            || baseline.precedes_loss(inventory)
-            || baseline.is_expired(census.factor, members)
-        {
-            return None;
+        if !inventory.fetch_losses(members).await || counts.has_unqueued {
+            return self.postpone(baseline);
+        }
+        if baseline.precedes_loss(inventory) || baseline.is_expired(census.factor, members.len()) {
+            return Ok(None);
         }
         self.baseline = Some(baseline);
-        Some(counts)
+        self.outage.end();
+        Ok(Some(counts))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn baseline_of_a_large_region_survives_only_a_brief_outage() {
+        let mut history = SurveyHistory::default();
+        for (chunks, outage_secs, is_kept) in
+            [(1_000_000, 40, false), (1_000_000, 10, true), (1000, 1, false)]
+        {
+            let layout = Layout {
+                nodes: Default::default(),
+                held: Vec::new(),
+                planned: Vec::new(),
+            };
+            let mut counts = SurveyCounts::default();
+            counts.findings.tallies.entry(Subject::Chunks).or_default().total = chunks;
+            history.on_full_survey(Instant::now(), layout, &counts);
+            for _ in 0..outage_secs {
+                let Some(baseline) = history.baseline.take() else {
+                    break;
+                };
+                let is_postponed = history.postpone(baseline).is_err();
+                assert_eq!(is_postponed, history.baseline.is_some());
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+            assert_eq!(
+                history.baseline.is_some(),
+                is_kept,
+                "{chunks} chunks, {outage_secs} s"
+            );
+        }
+    }
 
     #[test]
     fn full_survey_is_due_by_age_by_changes_or_after_a_failure_to_queue() {

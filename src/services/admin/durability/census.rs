@@ -15,13 +15,15 @@ use atoll_core::model::objects::{ChunkId, Coding, SlotSet};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::records::RowId;
 use atoll_core::model::{RequestError, limits};
-use atoll_objects::chunks::{ChunkReplicator, ChunkSource};
+use atoll_objects::chunks::ChunkReplicator;
 use atoll_objects::erasure_coding::{PackInspector, PackedCopy};
 use atoll_runtime::env::ChunkError;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::durability::baseline::{Layout, SurveyHistory};
 use crate::admin::durability::inventory::{Inventory, NAMES_MAX};
+use crate::admin::durability::outages::{Attempts, can_resume};
+use crate::admin::durability::remote::RemoteSearch;
 use crate::admin::durability::{roster, shares, verifier};
 
 /// Time that the nodes get to queue incomplete chunks. A failure makes the next survey full.
@@ -44,6 +46,10 @@ pub(super) enum CensusError {
     NodeFailed(NodeId),
     #[error("{0} could not complete its share of the survey")]
     ShareFailed(NodeId),
+    #[error("nodes returned, restarted or lost a copy during the survey")]
+    Obsolete(BTreeSet<NodeId>),
+    #[error("the survey of changes is waiting for a node")]
+    Postponed,
     #[error(transparent)]
     Queue(#[from] ChunkError),
     #[error(transparent)]
@@ -88,13 +94,6 @@ fn address(
     requests
 }
 
-/// The failures of the earlier attempts at a survey.
-#[derive(Default)]
-pub(super) struct Attempts {
-    pub(super) excluded: BTreeSet<NodeId>,
-    pub(super) failed_shares: u32,
-}
-
 /// A survey, or one step of a survey, in progress.
 pub(super) struct Census<'a> {
     pub(super) inventory: &'a Inventory,
@@ -102,8 +101,7 @@ pub(super) struct Census<'a> {
     pub(super) roster: SurveyRoster,
     /// The region's replication factor.
     pub(super) factor: usize,
-    /// Nodes of other regions that have failed to respond.
-    unresponsive: BTreeSet<NodeId>,
+    remote: RemoteSearch<'a>,
     /// The incomplete chunks that await their second examination.
     deferred: Vec<(ChunkId, Redundancy)>,
     pub(super) counts: SurveyCounts,
@@ -117,7 +115,7 @@ impl<'a> Census<'a> {
             replicator: &inventory.chunk_replicator,
             roster,
             factor: config.replication_factor().get().min(config.nodes().len()),
-            unresponsive: BTreeSet::new(),
+            remote: RemoteSearch::new(inventory),
             deferred: Vec::new(),
             counts: SurveyCounts {
                 check,
@@ -145,13 +143,21 @@ impl<'a> Census<'a> {
         let can_share =
             attempts.failed_shares < SHARED_ATTEMPTS_MAX && !census.counts.findings.has_lost_quorum;
         let shares = shares::assign(inventory, &census.roster).filter(|_| can_share);
-        let changes = Box::pin(history.survey_changes(&census, &layout, shares.as_ref())).await;
+        let changes = Box::pin(history.survey_changes(&census, &layout, shares.as_ref())).await?;
         if let Some(counts) = changes {
             census.counts.merge(counts);
         } else {
             // Each node of a smaller region has all chunks.
             let shares = shares.filter(|_| census.roster.members.len() > census.factor);
-            Box::pin(census.count_all(shares)).await?;
+            let members = census.roster.members.clone();
+            let obsolete = Box::pin(attempts.wait_until_obsolete(inventory, &members, started_at));
+            // A check detects losses itself, and must report them.
+            let may_restart = census.counts.check.is_none();
+            tokio::select! {
+                biased;
+                counted = Box::pin(census.count_all(shares)) => counted?,
+                nodes = obsolete, if may_restart => return Err(CensusError::Obsolete(nodes)),
+            }
             history.on_full_survey(started_at, layout, &census.counts);
         }
         census.limit_to_scheme();
@@ -175,7 +181,7 @@ impl<'a> Census<'a> {
         let last_reset = verifier::last_reset(self.inventory);
         let is_divided = shares.is_some();
         if let Some(shares) = shares {
-            let counts = Box::pin(shares::collect(self, shares, SurveyScope::All)).await?;
+            let counts = Box::pin(shares::collect(self, shares, SurveyScope::All, BTreeMap::new())).await?;
             self.counts.merge(counts);
         } else {
             Box::pin(self.count_chunks()).await?;
@@ -293,20 +299,44 @@ impl<'a> Census<'a> {
 
     /// Examines all chunks of the region from this node.
     async fn count_chunks(&mut self) -> Result<(), CensusError> {
+        let started_at = Instant::now();
         let mut packs = self.pack_inspector();
         let mut after = None;
         loop {
-            let (ids, next) = self.next_page(after).await?;
-            for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
-                let examined = self.examine(page.to_vec(), None, &mut packs).await?;
-                verifier::verify_replicas(self, &examined, None).await?;
-                self.count_page(examined).await?;
+            let counts = self.counts.clone();
+            let deferred = self.deferred.len();
+            let mut next = Box::pin(self.count_after(after, &mut packs)).await;
+            if next.is_err()
+                && after.is_some()
+                && counts.check.is_none()
+                && Box::pin(can_resume(self.inventory, &self.roster.members, started_at)).await
+            {
+                self.counts = counts;
+                self.deferred.truncate(deferred);
+                // The cached probes may omit the shards of the node that has returned.
+                packs = self.pack_inspector();
+                next = Box::pin(self.count_after(after, &mut packs)).await;
             }
-            after = next;
+            after = next?;
             if after.is_none() {
                 return self.count_deferred().await;
             }
         }
+    }
+
+    /// Examines the next chunks of the region, and returns the next cursor.
+    async fn count_after(
+        &mut self,
+        after: Option<ChunkId>,
+        packs: &mut PackInspector<'_>,
+    ) -> Result<Option<ChunkId>, CensusError> {
+        let (ids, next) = self.next_page(after).await?;
+        for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
+            let examined = self.examine(page.to_vec(), None, packs).await?;
+            verifier::verify_replicas(self, &examined, None).await?;
+            self.count_page(examined).await?;
+        }
+        Ok(next)
     }
 
     /// Counts examined chunks. Some incomplete chunks are left for [`Self::count_deferred`].
@@ -377,19 +407,17 @@ impl<'a> Census<'a> {
             return Ok(Vec::new());
         }
         let packed = packs.inspect(&ids).await?;
-        let unpacked: Vec<ChunkId> = ids
-            .iter()
-            .zip(&packed)
-            .filter(|(_, pack)| !pack.as_ref().is_some_and(|pack| pack.is_active))
-            .map(|(id, _)| *id)
-            .collect();
-        let wanted = self
-            .union(
-                calls::FindMissing,
-                address(&self.roster.receivers, &unpacked, expected),
-            )
-            .await?;
-        let requests = address(&self.roster.sources, &ids, expected);
+        let mut unpacked = Vec::new();
+        let mut queried = Vec::new();
+        for (id, pack) in ids.iter().zip(&packed) {
+            let active = pack.as_ref().filter(|pack| pack.is_active);
+            unpacked.extend(active.is_none().then_some(*id));
+            // Only a check can depend on the surplus replicas of a chunk in a complete pack.
+            if self.counts.check.is_some() || !active.is_some_and(|pack| pack.redundancy.is_complete()) {
+                queried.push(*id);
+            }
+        }
+        let requests = address(&self.roster.sources, &queried, expected);
         let nodes: BTreeSet<NodeId> = requests.keys().copied().collect();
         let has = |node: NodeId| {
             self.inventory
@@ -401,6 +429,12 @@ impl<'a> Census<'a> {
                 holders.entry(*id).or_default().extend(is_present.then_some(node));
             }
         }
+        let mut absent = address(&self.roster.receivers, &unpacked, expected);
+        absent.retain(|node, ids| {
+            ids.retain(|id| !holders.get(id).is_some_and(|nodes| nodes.contains(node)));
+            !ids.is_empty()
+        });
+        let wanted = self.union(calls::FindMissing, absent).await?;
         let examined = ids.into_iter().zip(packed).map(|(id, pack)| {
             let mut data = self.combine(holders.remove(&id).unwrap_or_default(), pack);
             data.is_rebuilding |= wanted.contains(&id);
@@ -479,7 +513,7 @@ impl<'a> Census<'a> {
 
     async fn count_incomplete(&mut self, mut chunks: Vec<(ChunkId, Redundancy)>) {
         for page in chunks.chunks_mut(limits::CHUNK_PAGE_MAX) {
-            self.search_other_regions(page).await;
+            self.remote.search(page).await;
             let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
             self.counts.has_unqueued = self.counts.has_unqueued || !self.queue_incomplete(&ids).await;
         }
@@ -503,61 +537,6 @@ impl<'a> Census<'a> {
                 .call_within(node, calls::QueueIncomplete(ids.to_vec()), QUEUE_TIMEOUT)
         };
         query(&self.roster.members, queue).await.is_ok()
-    }
-
-    /// Looks up the chunks that may be lost, or may still be arriving from another region.
-    async fn search_other_regions(&mut self, chunks: &mut [(ChunkId, Redundancy)]) {
-        let mut pending: Vec<_> = chunks.iter_mut().collect();
-        pending.retain(|(_, data)| {
-            data.is_unreadable() || (data.subject == Subject::Chunks && data.tolerance() == Some(0))
-        });
-        inject_bug!(
-            ReportLostAsRemote,
-            for (_, data) in &mut pending {
-                data.elsewhere = Elsewhere::OtherRegion;
-            }
-        );
-        let nodes: Vec<_> = self
-            .replicator
-            .all_sources()
-            .into_iter()
-            .skip(1)
-            .flatten()
-            .collect();
-        for (node, source) in nodes {
-            if pending.is_empty() {
-                return;
-            }
-            let ids: Vec<ChunkId> = pending.iter().map(|(id, _)| *id).collect();
-            let found = self.probe(node, source, &ids).await;
-            for (index, (_, data)) in pending.iter_mut().enumerate() {
-                match found.get(index) {
-                    Some(true) => data.elsewhere = Elsewhere::OtherRegion,
-                    Some(false) => {}
-                    None => data.elsewhere = Elsewhere::Unknown,
-                }
-            }
-            pending.retain(|(_, data)| data.elsewhere != Elsewhere::OtherRegion);
-        }
-    }
-
-    /// Returns whether a node of another region has each chunk, or nothing if it does not respond.
-    async fn probe(&mut self, node: NodeId, source: Option<ChunkSource>, ids: &[ChunkId]) -> Vec<bool> {
-        if let Some(source) = source
-            && !self.unresponsive.contains(&node)
-            && !self.is_suspended(&source)
-            && let Ok(found) = Box::pin(self.replicator.probe_chunks(&source, ids)).await
-        {
-            return found;
-        }
-        self.unresponsive.insert(node);
-        Vec::new()
-    }
-
-    /// Returns whether the copies on `source` may be about to be lost in an eviction.
-    fn is_suspended(&self, source: &ChunkSource) -> bool {
-        let peers = &self.inventory.peers;
-        matches!(source, ChunkSource::Link(connection) if peers.is_suspended(&connection.peer().region))
     }
 
     /// Returns some of the object versions that need `chunks`.

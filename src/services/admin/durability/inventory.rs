@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_cluster::health::{Conditions, DurabilityCache, HealthChecker};
 use atoll_cluster::rpc::calls::{self, ChunkIdPage, VerifyStored};
-use atoll_cluster::rpc::{Rpc, RpcResult};
+use atoll_cluster::rpc::{Rpc, RpcResult, broadcast};
 use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::format::keys::ChunkQueue;
 use atoll_core::format::{DurabilityRequest, HeldPartitions, NodeDurabilityReport, PeerRequest};
@@ -251,6 +251,12 @@ impl Inventory {
             self.conditions.losses.record_remote(node, at);
         }
         Some(report)
+    }
+
+    /// Records the latest losses and restarts of `nodes`. Returns whether all nodes have responded.
+    pub(super) async fn fetch_losses(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let reports = broadcast(nodes.clone(), |node| self.report(node));
+        reports.responses().await.iter().all(Option::is_some)
     }
 
     /// Returns whether a test on a node has failed. A node of release 1.0.0 has no tests.

@@ -5,6 +5,7 @@
 //! - `census` performs one survey, and `surveyor` runs surveys for all engines of the node.
 //! - `roster` selects the nodes of a survey, and `shares` divides the work among them.
 //! - `baseline` limits periodic surveys to the chunks that have changed.
+//! - `outages` pauses and restarts surveys, and `remote` searches other regions.
 //! - `verifier` reads the copies on which a destructive operation relies.
 //! - `monitor` keeps the result current for health reports.
 
@@ -12,6 +13,8 @@ mod baseline;
 mod census;
 mod inventory;
 mod monitor;
+mod outages;
+mod remote;
 mod roster;
 mod shares;
 mod surveyor;

@@ -2,7 +2,6 @@
 //! surveys the region, and the other nodes copy the latest result.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,10 +22,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::durability::baseline::SurveyHistory;
+use crate::admin::durability::outages::Outage;
 use crate::admin::durability::surveyor::{DurabilitySurveyor, REFRESH_CHUNKS_MAX};
 
 /// Interval at which nodes exchange their reports, and between surveys while copies are missing.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between surveys while all data is complete.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits surveys to 5% of one node's time while all data is complete.
@@ -69,6 +69,7 @@ pub(crate) struct DurabilityMonitor {
     /// Time of the next survey if copies are missing.
     repair_due: Instant,
     history: SurveyHistory,
+    outage: Outage,
     /// The worst state of object data in this node's last survey.
     state: Option<DurabilityState>,
 }
@@ -87,6 +88,7 @@ impl DurabilityMonitor {
                 idle_due: Instant::now(),
                 repair_due: Instant::now(),
                 history: SurveyHistory::default(),
+                outage: Outage::default(),
                 state: None,
             },
         );
@@ -176,12 +178,40 @@ impl DurabilityMonitor {
         (responding, shortest)
     }
 
-    /// Keeps receiving the losses of other nodes during a long survey.
-    async fn keep_exchanging(&self) -> Infallible {
+    /// Keeps receiving the losses of other nodes during a long survey. Returns once another node is
+    /// responsible for surveys.
+    async fn exchange_while_first(&self) {
         loop {
             sleep(POLL_INTERVAL).await;
-            self.exchange().await;
+            let (responding, _) = self.exchange().await;
+            if responding.first() != Some(&self.surveyor.inventory.identity.node) {
+                return;
+            }
         }
+    }
+
+    /// Returns whether a large region should wait for a surveyed node that has stopped responding.
+    fn should_wait(&mut self, responding: &BTreeSet<NodeId>) -> bool {
+        let inventory = &self.surveyor.inventory;
+        let latest = inventory.cache().survey();
+        let result = latest.map(|survey| survey.result).unwrap_or_default();
+        let total: u64 = result.findings.tallies.values().map(|tally| tally.total).sum();
+        let reachable = inventory.reachable();
+        let mut absent = &(&result.nodes & &inventory.staying()) - responding;
+        // A node of release 1.0.0 sends no reports.
+        absent.retain(|node| inventory.is_supported_by(*node) || !reachable.contains(node));
+        if absent.is_empty() || total <= REFRESH_CHUNKS_MAX {
+            self.outage.end();
+            return false;
+        }
+        if !self.outage.is_brief() {
+            self.history.invalidate();
+            return false;
+        }
+        // The chunks that are written during the outage need a survey as soon as it ends.
+        self.idle_due = Instant::now();
+        self.repair_due = self.idle_due;
+        true
     }
 
     fn current_disk_problems(&self) -> Vec<(NodeId, Condition)> {
@@ -220,7 +250,8 @@ impl DurabilityMonitor {
         let age = survey.started_at.elapsed();
         let nodes = u32::try_from(survey.result.nodes.len()).unwrap_or(u32::MAX);
         let may_repeat = has_new_losses || age >= SPACING_PER_NODE * nodes;
-        (may_repeat && Instant::now() >= due) || shortest_uptime < age
+        let has_returned = !inventory.health_checker.returned_since(&survey).is_empty();
+        (may_repeat && Instant::now() >= due) || shortest_uptime < age || has_returned
     }
 }
 
@@ -232,6 +263,10 @@ impl Worker for DurabilityMonitor {
             return Ok(Next::Scheduled);
         }
         let (responding, shortest_uptime) = self.exchange().await;
+        if self.should_wait(&responding) {
+            return Ok(Next::Scheduled);
+        }
+        let inventory = &self.surveyor.inventory;
         let members = [inventory.reachable(), inventory.staying()];
         let disk_problems = self.current_disk_problems();
         let has_changed = members != self.surveyed || disk_problems != self.disk_problems;
@@ -241,7 +276,8 @@ impl Worker for DurabilityMonitor {
             .cache()
             .survey()
             .and_then(|survey| survey.result.findings.chunk_state());
-        if has_changed || !is_first || latest_state > self.state {
+        // The history itself compares the members with those of its full survey.
+        if disk_problems != self.disk_problems || !is_first || latest_state > self.state {
             self.history.invalidate();
         }
         if is_first && (has_changed || self.is_due(shortest_uptime)) {
@@ -250,7 +286,7 @@ impl Worker for DurabilityMonitor {
             let (result, _) = tokio::select! {
                 biased;
                 surveyed = self.surveyor.survey_with(None, &mut history) => surveyed.map_err(external)?,
-                never = Box::pin(self.keep_exchanging()) => match never {},
+                () = Box::pin(self.exchange_while_first()) => return Ok(Next::Scheduled),
             };
             // The survey of a small region is slow only if it waits, which needs no throttling.
             let total: u64 = result.findings.tallies.values().map(|tally| tally.total).sum();

@@ -8,18 +8,20 @@ use atoll_cluster::rpc::{RpcResult, broadcast, calls};
 use atoll_core::format::keys::ChunkQueue;
 use atoll_core::format::{SurveyCounts, SurveyRoster, SurveyScope, SurveyStep};
 use atoll_core::model::RequestError;
-use atoll_core::model::durability::{Check, Redundancy};
+use atoll_core::model::durability::{Check, Elsewhere, Redundancy};
+use atoll_core::model::health::Subject;
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::ChunkId;
 use atoll_core::model::partitions::PartitionSet;
 use atoll_objects::erasure_coding::PackInspector;
 use atoll_runtime::env::store::Store;
-use atoll_storage::{QueuePage, needed_after, partitions_needing};
+use atoll_storage::{QueuePage, partitions_after, partitions_needing};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::admin::durability::census::{Census, CensusError, ExpectedHolders};
 use crate::admin::durability::inventory::Inventory;
+use crate::admin::durability::outages::can_resume;
 use crate::admin::durability::verifier::verify_replicas;
 
 /// Time after which a step starts no further page.
@@ -68,12 +70,14 @@ pub(super) async fn collect(
     census: &Census<'_>,
     shares: Shares,
     scope: SurveyScope,
+    recorded: BTreeMap<Subject, usize>,
 ) -> Result<SurveyCounts, CensusError> {
     let mut running = broadcast(shares, |(node, counted)| {
         let step = SurveyStep {
             roster: census.roster.clone(),
             counted,
             scope,
+            recorded: recorded.clone(),
             check: census.counts.check.as_ref().map(Check::without_hazards),
             after: None,
         };
@@ -88,9 +92,19 @@ pub(super) async fn collect(
 
 async fn run_share(inventory: &Inventory, node: NodeId, mut step: SurveyStep) -> Option<SurveyCounts> {
     let mut total = SurveyCounts::default();
+    let started_at = Instant::now();
     loop {
-        let request = calls::RunSurveyStep(Box::new(step.clone()));
-        let (counts, next) = inventory.call_within(node, request, STEP_TIMEOUT).await?;
+        let request = || calls::RunSurveyStep(Box::new(step.clone()));
+        let mut response = inventory.call_within(node, request(), STEP_TIMEOUT).await;
+        if response.is_none()
+            && step.scope == SurveyScope::All
+            && step.after.is_some()
+            && step.check.is_none()
+            && Box::pin(can_resume(inventory, &step.roster.members, started_at)).await
+        {
+            response = inventory.call_within(node, request(), STEP_TIMEOUT).await;
+        }
+        let (counts, next) = response?;
         total.merge(counts);
         if let Some(check) = &total.check {
             step.check = Some(check.without_hazards());
@@ -139,9 +153,14 @@ async fn run_step(
         let page = SharePage::read(inventory, &step, after).await?;
         let ids: Vec<ChunkId> = page.holders.keys().copied().collect();
         let mut counted: Vec<(ChunkId, Redundancy)> = Vec::new();
-        let mut incomplete = BTreeSet::new();
+        let mut kept = BTreeSet::new();
         for (id, data) in Box::pin(census.examine(ids, Some(&page.holders), &mut packs)).await? {
-            incomplete.extend((!data.is_complete()).then_some(id));
+            let lowest = step.recorded.get(&data.subject);
+            let is_recorded =
+                data.elsewhere == Elsewhere::ColdStore || lowest.is_some_and(|lowest| *lowest <= data.target);
+            if !data.is_complete() || !is_recorded {
+                kept.insert(id);
+            }
             if page.counted.contains(&id) {
                 counted.push((id, data));
             } else {
@@ -161,7 +180,7 @@ async fn run_step(
         Box::pin(census.count_page(counted)).await?;
         if let Some(queued) = page.queued {
             let mut done = queued.ids.clone();
-            done.retain(|id| !incomplete.contains(id));
+            done.retain(|id| !kept.contains(id));
             census.counts.dequeued += done.len() as u64;
             inventory.chunks.queues.complete(queued, done).await?;
         }
@@ -208,28 +227,28 @@ impl SharePage {
         after: Option<ChunkId>,
     ) -> Result<Self, CensusError> {
         let mut page = Self::default();
-        let ids = if step.scope == SurveyScope::Changed {
+        let needed = if step.scope == SurveyScope::Changed {
             let queued = inventory.chunks.queues.page(ChunkQueue::Census, after).await?;
             page.next = queued.next;
-            page.queued.insert(queued).ids.clone()
+            let ids = page.queued.insert(queued).ids.clone();
+            let reading = inventory.read(move |store: &dyn Store| {
+                let mut needed = BTreeSet::new();
+                for id in ids {
+                    let partitions = partitions_needing(store, &id)?;
+                    needed.extend(partitions.into_iter().map(|partition| (id, partition)));
+                }
+                Ok(needed)
+            });
+            reading.await?
         } else {
-            let (ids, next) = inventory.read(move |store| needed_after(store, after)).await?;
+            let (needed, next) = inventory
+                .read(move |store| partitions_after(store, after))
+                .await?;
             page.next = next;
-            ids
+            needed
         };
-        let reading = inventory.read(move |store: &dyn Store| {
-            let mut needed = Vec::new();
-            for id in ids {
-                needed.extend(
-                    partitions_needing(store, &id)?
-                        .into_iter()
-                        .map(|partition| (id, partition)),
-                );
-            }
-            Ok(needed)
-        });
         let mut replicas = BTreeMap::<PartitionId, Vec<NodeId>>::new();
-        for (id, partition) in reading.await? {
+        for (id, partition) in needed {
             if step.counted.contains(partition) {
                 page.counted.insert(id);
             } else if step.scope == SurveyScope::All {

@@ -29,8 +29,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin::departure_survey::DepartureSurvey;
 use crate::admin::durability::baseline::SurveyHistory;
-use crate::admin::durability::census::{Attempts, Census, CensusError};
+use crate::admin::durability::census::{Census, CensusError};
 use crate::admin::durability::inventory::Inventory;
+use crate::admin::durability::monitor::POLL_INTERVAL;
+use crate::admin::durability::outages::Attempts;
 
 /// Time for which a status request waits for a new survey before it returns the previous result.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -129,6 +131,8 @@ impl DurabilitySurveyor {
                         attempts.excluded.insert(node);
                     }
                     Err(CensusError::ShareFailed(_)) => attempts.failed_shares += 1,
+                    Err(CensusError::Obsolete(nodes)) => attempts.on_obsolete(nodes),
+                    Err(CensusError::Postponed) => sleep(POLL_INTERVAL).await,
                     Err(CensusError::Queue(error)) => {
                         return Err(RequestError::unavailable(error.to_string()));
                     }

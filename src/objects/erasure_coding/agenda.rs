@@ -206,6 +206,14 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
         self.selected.insert(self.start_of(key));
     }
 
+    /// Recounts the spans that overlap `first..=last` in the next run.
+    pub(super) fn recount_range(&mut self, first: K, last: K) {
+        self.separate(last);
+        self.recount(first);
+        let following = self.spans.range(Some(first)..Some(last));
+        self.selected.extend(following.map(|(start, _)| *start));
+    }
+
     /// Visits a key after `delay`, unless it has an earlier timer.
     pub(super) fn schedule(&mut self, key: K, delay: Duration) {
         let due = Instant::now() + delay.min(DELAY_MAX);
@@ -450,6 +458,16 @@ mod tests {
             }
             assert_eq!(run(&mut agenda, &stored), (BTreeSet::from(added), stored.len()));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn removed_range_is_recounted_without_visiting_other_keys() {
+        let mut stored: BTreeSet<u32> = BTreeSet::from([10, 20, 30, 40]);
+        let mut agenda = Agenda::new(PACE);
+        run(&mut agenda, &stored);
+        stored.retain(|key| !(15..=35).contains(key));
+        agenda.recount_range(15, 35);
+        assert_eq!(run(&mut agenda, &stored), (BTreeSet::new(), 2));
     }
 
     #[tokio::test(start_paused = true)]

@@ -33,6 +33,8 @@ const COPIES_MAX: usize = 8;
 const ROOM_BYTES: u64 = 1024 * 1024;
 /// Limits counting the buffer, which is the whole catalog in a small region, to 1% of the time.
 const COUNT_THROTTLE: Throttle = Throttle::new(99);
+/// Maximum pause between counts of a sharded catalog, whose buffer shrinks after a slow count.
+const SHARDED_COUNT_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Number of buffered rows at which packing and compaction pause. They take about 70 MB.
 const BUFFERED_ROWS_MAX: u64 = 500_000;
 /// Limits the counting in [`is_buffer_full`] to 5% of the time.
@@ -441,7 +443,11 @@ impl ShareKeeper {
         let region = &self.region;
         let totals = region.catalog(|catalog| catalog.totals()).await?;
         let started = Instant::now();
-        if started >= self.next_count && (totals != self.counted || region.slots().is_sharded()?) {
+        let is_sharded = region.slots().is_sharded()?;
+        if is_sharded {
+            self.next_count = self.next_count.min(started + SHARDED_COUNT_PAUSE_MAX);
+        }
+        if started >= self.next_count && (totals != self.counted || is_sharded) {
             let copied = region.catalog(|catalog| catalog.slots().copied_rows()).await?;
             let rows = copied + count_buffer(region, u64::MAX).await?;
             *region.stats.catalog_rows.lock() = rows;

@@ -9,6 +9,7 @@ use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{CatalogTotals, PackId, SlotSet};
 use tokio::time::Instant;
 
+use crate::erasure_coding::custody::Custody;
 use crate::erasure_coding::region::PackRegion;
 
 /// Time after which a node responds with a partial count, well within the timeout of the request.
@@ -29,15 +30,13 @@ fn add(totals: &mut CatalogTotals, part: CatalogTotals) {
     }
 }
 
-/// Returns the totals of all packs. The caller must prevent changes to the catalog meanwhile.
+/// Returns the totals of all packs. The caller must prevent concurrent changes to the catalog.
 pub(super) async fn count_all(region: &PackRegion) -> Result<CatalogTotals, RequestError> {
-    let reachable = region.reachable();
+    let custody = Custody::of(region);
     let mut shares = BTreeMap::<NodeId, SlotSet>::new();
     for slot in 0..=u8::MAX {
-        let owners = region.slots().owners(slot)?;
         // Any node can count a slot whose rows are all in the buffer.
-        let owner = owners.into_iter().find(|node| reachable.contains(node));
-        let node = owner.unwrap_or(region.identity.node);
+        let node = custody.scanner(slot).unwrap_or(region.identity.node);
         shares.entry(node).or_default().insert(slot);
     }
     let mut totals = empty(region).await?;

@@ -129,9 +129,11 @@ impl RegionView {
         is_affected: impl Fn(&Pack) -> bool,
     ) -> Result<(), RequestError> {
         // The scan omits the packs in slots that this node has handed over.
-        if (0..=u8::MAX).any(|slot| previous.custody.owns(slot) && !self.custody.owns(slot)) {
-            agenda.recount_all();
-            return Ok(());
+        for slot in 0..=u8::MAX {
+            if previous.custody.owns(slot) && !self.custody.owns(slot) {
+                let first = u64::from(slot) << (u64::BITS - u8::BITS);
+                agenda.recount_range(PackId(first), PackId(first | (u64::MAX >> u8::BITS)));
+            }
         }
         let mut after = None;
         while let Some(packs) = region.next_owned_page(&mut after).await? {

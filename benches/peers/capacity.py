@@ -309,9 +309,9 @@ class Chunks(Part):
     def rebalance(self, step):
         region = self.region
         self.verify(self.ports())
+        region.wait("spreading the catalog", self.check_catalog, pause=5)
         region.wait("moving shards", region.check_rebalanced, pause=5)
         step["moved_mib"] = sum(region.metric("shards_repaired_bytes_total")) / MIB
-        region.wait("spreading the catalog", self.check_catalog, pause=5)
         region.wait("confirming the redundancy", region.check_durable, pause=5)
         step["growth_seconds"] = time.time() - self.checkpoint["growth_started"]
 

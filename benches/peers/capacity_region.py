@@ -167,6 +167,10 @@ class Region(System):
         storage, shards = self.status("storage"), self.shard_counts()
         if storage["queued_stripes"] or storage["degraded_stripes"] or not all(shards):
             raise Failed(f"{storage['queued_stripes']} stripes are queued and {storage['degraded_stripes']} degraded; shards per node: {shards}")
+        # The status is updated only at the end of a scan.
+        time.sleep(2 * PACK_INTERVAL_SECONDS)
+        if self.shard_counts() != shards:
+            raise Failed(f"shards are still moving; shards per node: {shards}")
 
     def check_durable(self):
         report = self.status("durability")["durability"]

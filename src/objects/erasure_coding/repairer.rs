@@ -274,9 +274,7 @@ impl Repairer {
         };
         let reset_to_active = PackChange::Put(pack.with_state(PackState::Active), Vec::new());
         let Some(stripe) = &pack.stripe else {
-            return Ok(pack.is_lost()
-                && self.reader.is_intact(&pack).await?
-                && region.commit(reset_to_active).await?);
+            return Ok(pack.is_lost() && self.reader.is_intact(&pack).await? && self.revive(&pack).await?);
         };
         let layout = RegionLayout::load(region).await;
         let diagnosis = diagnose(
@@ -287,7 +285,7 @@ impl Repairer {
         );
         match diagnosis.action {
             None => Ok(false),
-            Some(Action::Revive) => region.commit(reset_to_active).await,
+            Some(Action::Revive) => self.revive(&pack).await,
             Some(Action::Retire) => {
                 let is_retired = region.retire(&pack, RetirementCause::Lost).await?.is_some();
                 if is_retired {
@@ -302,6 +300,14 @@ impl Repairer {
                 rebuilt
             }
         }
+    }
+
+    /// Activates a lost pack, and notifies the compactor, which counts the lost packs.
+    async fn revive(&self, pack: &Pack) -> Result<bool, RequestError> {
+        let activation = PackChange::Put(pack.with_state(PackState::Active), Vec::new());
+        let committed = self.region.commit(activation).await;
+        self.region.stats.hints.rewritten.extend([pack.id]);
+        committed
     }
 
     /// Returns the shards at `indexes`, by copying them if they are healthy.

@@ -56,8 +56,17 @@ def until(description, check, seconds=TIMEOUT_SECONDS, pause=0.1):
         time.sleep(pause)
 
 
-def command(*arguments, **environment):
-    """Runs a command and returns its stdout. Raises Failed on a nonzero exit status."""
+def is_incomplete_verification(result):
+    """Returns whether `atoll verify --json` failed only because some checks need other nodes."""
+    try:
+        report = json.loads(result.stdout)
+    except ValueError:
+        return False
+    return result.returncode == 1 and report.get("complete") is False and report.get("errors_found") is False
+
+
+def command(*arguments, accept=lambda result: False, **environment):
+    """Runs a command and returns its stdout. Raises Failed on a nonzero status that `accept` rejects."""
     result = subprocess.run(
         [str(argument) for argument in arguments],
         env={**os.environ, **environment},
@@ -66,7 +75,7 @@ def command(*arguments, **environment):
         text=True,
         check=False,
     )
-    if result.returncode:
+    if result.returncode and not accept(result):
         output = (result.stdout + result.stderr).strip().splitlines()[-12:]
         program = Path(arguments[0]).name
         raise Failed("\n  ".join([f"{program} {arguments[1]} exited with status {result.returncode}:", *output]))
@@ -152,9 +161,9 @@ class Cluster:
     def nodes_of(self, region):
         return [node for node in self.nodes if node.region == region]
 
-    def run(self, *arguments):
+    def run(self, *arguments, **options):
         """Runs an atoll command."""
-        return command(self.atoll, *arguments)
+        return command(self.atoll, *arguments, **options)
 
     def write_config(self):
         text = f'cluster = "{self.name}"\npartitions = {self.partitions}\nhttp = {{ {self.http} }}\n'
@@ -236,7 +245,8 @@ class Cluster:
             if status:
                 raise Failed(f"{node.name} exited with status {status} after SIGTERM")
         verify = ("verify", "--json", "--strict", "--garbage-grace-ms", GARBAGE_GRACE_MS, "--config", self.config)
-        return [json.loads(self.run(*verify, "--data", node.data)) for node in self.nodes]
+        outputs = [self.run(*verify, "--data", node.data, accept=is_incomplete_verification) for node in self.nodes]
+        return [json.loads(output) for output in outputs]
 
     def chunk_mib(self):
         """Returns the total size of the chunk files on all nodes, in MiB."""

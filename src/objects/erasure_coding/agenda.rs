@@ -2,7 +2,8 @@
 //!
 //! A key is visited when it has changed or its timer has expired. For the totals, the key space is
 //! divided into a bounded number of *spans*, each of which caches the sum over its keys. Recounting
-//! a span visits all its keys, and is limited to a budget per run unless the span is due.
+//! a span visits all its keys, and is limited to a budget per run unless the span is due. The
+//! cost of a *deferred* span is unknown, so its recount stops at the page that exhausts the budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -78,6 +79,7 @@ struct Span<K, S> {
     due: Option<Instant>,
     is_changed: bool,
     is_waiting: bool,
+    is_deferred: bool,
 }
 
 impl<K, S: Default> Default for Span<K, S> {
@@ -89,6 +91,7 @@ impl<K, S: Default> Default for Span<K, S> {
             due: None,
             is_changed: false,
             is_waiting: false,
+            is_deferred: false,
         }
     }
 }
@@ -139,6 +142,10 @@ pub(super) struct Agenda<K, S> {
     timers: BTreeMap<K, Instant>,
     /// The rotations over the changed spans, the waiting spans and all spans.
     rotations: [Rotation<K>; 3],
+    /// The rotation over the deferred spans, which advances by pages.
+    backlog: Rotation<K>,
+    /// Whether the current run has reached the deferred spans.
+    is_resumed: bool,
     started_at: Instant,
 }
 
@@ -154,6 +161,11 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
                 last: None,
                 debt: 0.0,
             }),
+            backlog: Rotation {
+                last: None,
+                debt: 0.0,
+            },
+            is_resumed: false,
             started_at: Instant::now(),
         }
     }
@@ -181,6 +193,7 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
             due: lower.due,
             is_changed: lower.is_changed,
             is_waiting: lower.is_waiting,
+            is_deferred: lower.is_deferred,
             ..Span::default()
         };
         if key < neighbor {
@@ -251,6 +264,42 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
         self.selected.extend(matching.map(|(start, _)| *start));
     }
 
+    /// Creates an agenda whose first pass is deferred, and starts after the key `origin`.
+    pub(super) fn deferred(pace: Pace, origin: K) -> Self {
+        let mut agenda = Self::new(pace);
+        agenda.selected.insert(Some(origin));
+        agenda.backlog.last = Some(origin);
+        agenda.defer_recounts();
+        agenda
+    }
+
+    /// Leaves the pending recounts to [`Self::resume`]. Queued keys and timers are not delayed.
+    pub(super) fn defer_recounts(&mut self) {
+        for start in std::mem::take(&mut self.selected) {
+            self.spans.entry(start).or_default().is_deferred = true;
+        }
+    }
+
+    /// Returns whether the total is incomplete.
+    pub(super) fn has_deferred(&self) -> bool {
+        self.spans.values().any(|span| span.is_deferred)
+    }
+
+    /// Extends a run that has no steps left with deferred spans. Returns whether it added steps.
+    pub(super) fn resume(&mut self, ignores_budget: bool) -> bool {
+        if ignores_budget {
+            self.backlog.debt = -self.pace.polling * CHANGED_BUDGET_FACTOR;
+        }
+        for first in [self.backlog.last, None] {
+            if self.selected.is_empty() && self.backlog.debt < 0.0 {
+                let deferred = self.spans.range(first..).filter(|(_, span)| span.is_deferred);
+                self.selected.extend(deferred.map(|(start, _)| *start));
+            }
+        }
+        self.is_resumed = true;
+        !self.selected.is_empty()
+    }
+
     fn total_cost(&self) -> u64 {
         self.spans.values().map(|span| span.cost).sum()
     }
@@ -280,6 +329,10 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
             .extend(waiting.select(spans, budget, |span| span.is_waiting));
         self.selected
             .extend(patrol.select(spans, patrol_budget, |_| true));
+        self.selected
+            .retain(|start| spans.get(start).is_none_or(|span| !span.is_deferred));
+        self.backlog.debt = self.backlog.debt.max(0.0) - budget * CHANGED_BUDGET_FACTOR;
+        self.is_resumed = false;
         let mut queue = std::mem::take(&mut self.queue);
         queue.retain(|key| !self.is_selected(*key));
         self.queue = queue;
@@ -309,6 +362,13 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
             }
             Step::Page(_) => self.clear_selected(next),
         }
+        if self.is_resumed {
+            self.backlog.last = next;
+            self.backlog.debt += visits.values().map(|visit| visit.cost.max(1)).sum::<u64>() as f64;
+            if self.backlog.debt >= 0.0 {
+                self.defer_recounts();
+            }
+        }
         for (key, visit) in visits {
             let span = self.span_of(key);
             span.is_waiting |= visit.is_waiting;
@@ -329,8 +389,12 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
 
     /// Empties the selected spans up to and including the key `end`.
     fn clear_selected(&mut self, end: Option<K>) {
-        if end.is_some_and(|end| self.is_selected(end)) && !self.spans.contains_key(&end) {
-            self.spans.insert(end, Span::default());
+        if let Some(key) = end
+            && self.is_selected(key)
+            && !self.spans.contains_key(&end)
+        {
+            let is_deferred = self.span_of(key).is_deferred;
+            self.spans.entry(end).or_default().is_deferred = is_deferred;
             self.selected.insert(end);
         }
         while let Some(&start) = self.selected.first()
@@ -348,6 +412,7 @@ impl<K: Ord + Copy, S: Summary> Agenda<K, S> {
         for (start, span) in std::mem::take(&mut self.spans) {
             if let Some((previous_start, previous)) = merged.last_mut()
                 && (previous.cost.min(span.cost) == 0 || previous.cost + span.cost <= cost_max)
+                && previous.is_deferred == span.is_deferred
                 && !self.selected.contains(&start)
                 && !self.selected.contains(&*previous_start)
             {
@@ -400,7 +465,8 @@ mod tests {
     fn run(agenda: &mut Agenda<u32, usize>, stored: &BTreeSet<u32>) -> (BTreeSet<u32>, usize) {
         let mut visited = BTreeSet::new();
         agenda.start_run();
-        while let Some(step) = agenda.next_step(50) {
+        while agenda.next_step(50).is_some() || agenda.resume(false) {
+            let step = agenda.next_step(50).unwrap();
             let (mut keys, next) = match &step {
                 Step::Keys(keys) => (keys.clone(), None),
                 Step::Page(after) => {
@@ -444,6 +510,26 @@ mod tests {
         }
         assert!(run(&mut agenda, &stored).0.is_superset(&added));
         assert_eq!(run(&mut agenda, &stored).1, stored.len());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deferred_pass_keeps_to_its_budget_without_delaying_changed_keys() {
+        let stored: BTreeSet<u32> = (0..1000).collect();
+        let mut agenda = Agenda::deferred(PACE, 499);
+        for round in 1..=15_usize {
+            agenda.push(490);
+            agenda.poll_all();
+            let (visited, total) = run(&mut agenda, &stored);
+            assert!(visited.contains(&490) && (round > 1 || visited.contains(&500)));
+            assert_eq!(total, (round * 64).next_multiple_of(50));
+            assert_eq!(agenda.has_deferred(), total < 1000);
+        }
+
+        // Only space pressure continues a run that has exhausted its budget.
+        agenda.recount_all();
+        agenda.defer_recounts();
+        assert_eq!(run(&mut agenda, &stored).0.len(), 50);
+        assert!(!agenda.resume(false) && agenda.resume(true));
     }
 
     #[tokio::test(start_paused = true)]

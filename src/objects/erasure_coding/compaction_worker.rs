@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_core::model::cluster::poll_spacing;
+use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{Pack, PackId, PackState};
 use atoll_core::model::{RequestError, limits};
@@ -46,6 +47,8 @@ pub(super) struct CompactionWorker {
     /// The packs that changed in the last [`FOLLOW_UP_INTERVALS`], and when to check each of them.
     follow_ups: BTreeMap<PackId, Instant>,
     view: Option<RegionView>,
+    /// Whether the first pass and changes of custody are limited to a budget (decision 0154).
+    is_paced: bool,
     /// The nodes that were low on space in the last run.
     low_nodes: BTreeSet<NodeId>,
     /// The last failure for a single pack or tier, which does not end the run.
@@ -63,9 +66,18 @@ impl CompactionWorker {
             patrol_min: 0,
             period: compactor.region.options.scrub_interval.mul_f64(slowdown),
         };
+        let is_paced = slowdown > 1.0;
+        let agenda = if is_paced {
+            // The origin varies, so that frequent restarts do not always skip the same packs.
+            let origin = compactor.region.clock.now().as_millis().reverse_bits();
+            Agenda::deferred(pace, PackId(origin))
+        } else {
+            Agenda::new(pace)
+        };
         Self {
             compactor,
-            agenda: Agenda::new(pace),
+            agenda,
+            is_paced,
             follow_ups: BTreeMap::new(),
             view: None,
             low_nodes: BTreeSet::new(),
@@ -91,11 +103,25 @@ impl CompactionWorker {
     async fn plan(&mut self, view: RegionView, scan: &Scan) -> Result<(), RequestError> {
         let region = &self.compactor.region;
         let agenda = &mut self.agenda;
+        let is_paced = self.is_paced;
         if let Some(previous) = self.view.as_ref().filter(|previous| **previous != view) {
-            let is_affected = |pack: &Pack| !pack.is_active() || has_obsolete_scheme(pack, &scan.layout);
+            let is_affected =
+                |pack: &Pack| (!is_paced && !pack.is_active()) || has_obsolete_scheme(pack, &scan.layout);
             view.recount_affected(previous, region, agenda, is_affected)
                 .await?;
             agenda.poll_all();
+        }
+        if is_paced && self.view.as_ref() != Some(&view) {
+            agenda.defer_recounts();
+            // Lost, retired and unfinished packs do not wait for the budget.
+            let mut after = None;
+            while let Some(packs) = region.next_owned_page(&mut after).await? {
+                for pack in packs {
+                    if !pack.is_active() && view.custody.is_local(pack.id) {
+                        agenda.push(pack.id);
+                    }
+                }
+            }
         }
         if !scan.low_nodes.is_subset(&self.low_nodes) {
             agenda.recount_if(PackSummary::has_garbage);
@@ -131,7 +157,30 @@ impl CompactionWorker {
             }
         }
         agenda.start_run();
+        if agenda.has_deferred() {
+            agenda.recount_if(|summary| summary.lost > 0);
+        }
         Ok(())
+    }
+
+    fn report_completeness(&self) {
+        let condition = self.agenda.has_deferred().then(|| Condition {
+            subject: Subject::Shards,
+            severity: Severity::Notice,
+            summary: "the storage usage figures are incomplete until all packs are surveyed".to_owned(),
+            remedy: "No action is needed. The survey speeds up if a node runs low on space.".to_owned(),
+        });
+        self.compactor.region.conditions.set("packs/usage", condition);
+    }
+
+    /// Returns the next batch of the run. The deferred packs come last.
+    async fn next_batch(&mut self, scan: &mut Scan) -> Result<Option<PackBatch>, RequestError> {
+        let ignores_budget = !scan.low_nodes.is_empty() || !hints::are_complete(&self.compactor.region);
+        if self.agenda.next_step(1).is_none() && self.agenda.resume(ignores_budget) {
+            // A second visit of a pack must not queue its chunks again.
+            self.flush(scan).await;
+        }
+        PackBatch::load(&self.compactor.region, &self.agenda).await
     }
 
     /// Returns a visit that accounts for the changes to a pack that cause no hint.
@@ -206,14 +255,16 @@ impl CompactionWorker {
             queue: self.compactor.writer.new_queue().await,
             visit: Visit::default(),
             has_worked: false,
+            retired: BTreeSet::new(),
         };
         let view = RegionView::new(&region, &reports, &scan.layout);
         let custody = view.custody.clone();
         self.error = None;
         Box::pin(self.follow_up()).await;
         Box::pin(self.plan(view, &scan)).await?;
+        self.report_completeness();
         let mut done = 0;
-        while let Some(batch) = PackBatch::load(&region, &self.agenda).await? {
+        while let Some(batch) = Box::pin(self.next_batch(&mut scan)).await? {
             let started = Instant::now();
             let visits = Box::pin(self.visit(batch.packs, &custody, &mut scan)).await?;
             if matches!(batch.step, Step::Keys(_)) {
@@ -237,6 +288,7 @@ impl CompactionWorker {
             }
         }
         self.agenda.finish_run().publish(&region);
+        self.report_completeness();
         self.flush(&mut scan).await;
         self.error.take().map_or(Ok(scan.has_worked), Err)
     }

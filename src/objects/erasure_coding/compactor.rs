@@ -8,8 +8,8 @@ use std::time::Duration;
 use atoll_core::inject_bug;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{
-    Amount, ChunkId, Pack, PackChange, PackState, Reclaimable, StorageReport, Tier, TierUsage, UnknownKind,
-    is_low_on_space,
+    Amount, ChunkId, Pack, PackChange, PackId, PackState, Reclaimable, StorageReport, Tier, TierUsage,
+    UnknownKind, is_low_on_space,
 };
 use atoll_core::model::services::ownership::Tenure;
 use atoll_core::model::time::WallTime;
@@ -87,6 +87,8 @@ pub(super) struct Scan {
     /// The result for the current pack.
     pub(super) visit: Visit<PackSummary>,
     pub(super) has_worked: bool,
+    /// The packs that this run has retired. A run can visit a pack twice.
+    pub(super) retired: BTreeSet<PackId>,
     /// The nodes that are low on space.
     pub(super) low_nodes: BTreeSet<NodeId>,
 }
@@ -360,6 +362,7 @@ impl Compactor {
             && let Some(retired) = self.region.retire(&pack, RetirementCause::Unneeded).await?
         {
             pack = retired;
+            scan.retired.insert(pack.id);
             scan.has_worked = true;
         }
         let PackState::Retired { since, is_lost } = pack.state else {
@@ -370,7 +373,7 @@ impl Compactor {
         scan.visit.summary.lost += u64::from(is_lost && is_needed);
         let wait = self.remaining(inspection, since, scan);
         // Unless space is low, readers get until the next scan to finish with a retired pack.
-        let is_due = wait.is_zero() && (!inspection.pack.is_active() || scan.is_urgent(&pack));
+        let is_due = wait.is_zero() && (!scan.retired.contains(&pack.id) || scan.is_urgent(&pack));
         inject_bug!(
             DeletePackWithoutSurvey,
             if !inspection.pack.is_active() {

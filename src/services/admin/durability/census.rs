@@ -492,9 +492,8 @@ impl<'a> Census<'a> {
     ) -> Result<Vec<(ChunkId, Redundancy)>, CensusError> {
         let mut incomplete = Vec::new();
         for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
-            if !self.counts.findings.has_lost_quorum {
-                self.inventory.catch_up(SYSTEM_PARTITION).await;
-            }
+            let is_catalog_current =
+                !self.counts.findings.has_lost_quorum && self.inventory.catch_up(SYSTEM_PARTITION).await;
             let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
             let mut examined = self
                 .examine(ids.clone(), None, &mut self.pack_inspector())
@@ -506,6 +505,12 @@ impl<'a> Census<'a> {
                 )
                 .await?;
             examined.retain(|(id, _)| referenced.contains(id));
+            for (_, data) in &mut examined {
+                // An outdated catalog can omit the current location, so it proves no loss.
+                if !is_catalog_current && data.elsewhere == Elsewhere::Nowhere {
+                    data.elsewhere = Elsewhere::Unknown;
+                }
+            }
             incomplete.extend(self.count_complete(examined));
         }
         Ok(incomplete)

@@ -12,7 +12,7 @@ use atoll_core::model::durability::{Check, Elsewhere, Redundancy};
 use atoll_core::model::health::Subject;
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::ChunkId;
-use atoll_core::model::partitions::PartitionSet;
+use atoll_core::model::partitions::{PartitionSet, SYSTEM_PARTITION};
 use atoll_objects::erasure_coding::PackInspector;
 use atoll_runtime::env::store::Store;
 use atoll_storage::{QueuePage, partitions_after, partitions_needing};
@@ -32,7 +32,15 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(45);
 /// The partitions whose chunks each member counts.
 pub(super) type Shares = BTreeMap<NodeId, PartitionSet>;
 
-/// Assigns each partition to a current replica. Returns `None` if a partition has no such replica,
+/// Returns the nodes on which both `partition` and the pack catalog are current. With an outdated
+/// catalog, recently packed chunks and moved shards would appear to be lost.
+fn candidates(roster: &SurveyRoster, partition: PartitionId) -> Vec<NodeId> {
+    roster.nodes_where(|_, replicas| {
+        replicas.current.contains(partition) && replicas.current.contains(SYSTEM_PARTITION)
+    })
+}
+
+/// Assigns each partition to one of its [`candidates`]. Returns `None` if a partition has none,
 /// or if a member runs release 1.0.0.
 pub(super) fn assign(inventory: &Inventory, roster: &SurveyRoster) -> Option<Shares> {
     let mut shares = Shares::new();
@@ -43,7 +51,7 @@ pub(super) fn assign(inventory: &Inventory, roster: &SurveyRoster) -> Option<Sha
         shares.insert(*node, PartitionSet::default());
     }
     for partition in inventory.identity.partitions.ids() {
-        let mut nodes = roster.nodes_where(|_, replicas| replicas.current.contains(partition));
+        let mut nodes = candidates(roster, partition);
         if nodes.is_empty() {
             return None;
         }
@@ -122,10 +130,13 @@ pub(super) fn serve(
     step: SurveyStep,
 ) -> BoxFuture<'_, RpcResult<(SurveyCounts, Option<ChunkId>)>> {
     Box::pin(async move {
-        let counted = step.counted;
-        let before = generation(inventory, &counted);
+        let mut required = step.counted;
+        if !required.is_empty() {
+            required.insert(SYSTEM_PARTITION);
+        }
+        let before = generation(inventory, &required);
         let result = Box::pin(run_step(inventory, step)).await;
-        if before.is_none() || before != generation(inventory, &counted) {
+        if before.is_none() || before != generation(inventory, &required) {
             return Err(RequestError::unavailable(
                 "a replica was removed during the survey",
             ));
@@ -262,5 +273,25 @@ impl SharePage {
             page.holders.entry(id).or_default().extend(nodes.iter().copied());
         }
         Ok(page)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_with_an_outdated_catalog_gets_no_share() {
+        let partition = PartitionId(1);
+        let [current, outdated] = ["a", "b"].map(|name| name.parse::<NodeId>().unwrap());
+        let mut roster = SurveyRoster::default();
+        for (node, id) in [
+            (current, SYSTEM_PARTITION),
+            (current, partition),
+            (outdated, partition),
+        ] {
+            roster.partitions.entry(node).or_default().current.insert(id);
+        }
+        assert_eq!(candidates(&roster, partition), [current]);
     }
 }

@@ -55,7 +55,7 @@ pub(super) enum Snapshots {
 
 /// The writer of one backup. Must be discarded after any error or cancellation.
 pub(super) struct Archiver {
-    backups: Arc<BackupService>,
+    pub(super) backups: Arc<BackupService>,
     log: Arc<RegionLog>,
     config: BackupConfig,
     pub(super) writer: ManifestWriter,
@@ -141,7 +141,7 @@ impl Archiver {
         }
         manifest.state.generation = generation;
         manifest.state.writer = backups.entropy.next_u64() as u32;
-        let chunks = StoredChunks::load(&target, &mut manifest).await?;
+        let chunks = StoredChunks::load(&target, &mut manifest, backups.scratch_space()).await?;
         // The previous writer may have failed because the target is full.
         target.remove(RESERVE).await?;
         let mut writer = ManifestWriter {
@@ -437,10 +437,10 @@ impl Archiver {
         references: Vec<Reference>,
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
-        let hashes = self
+        let storing = self
             .chunks
-            .store(&mut self.writer, &self.backups.objects, references, progress)
-            .await?;
+            .store(&mut self.writer, &self.backups, references, progress);
+        let hashes = Box::pin(storing).await?;
         batch.add_references(&hashes).await
     }
 

@@ -38,6 +38,12 @@ const ENVELOPE_CAPACITY: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(super) struct ChunkHash([u8; 16]);
 
+impl ChunkHash {
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 impl From<ChunkId> for ChunkHash {
     fn from(id: ChunkId) -> Self {
         let hash = id.hash();

@@ -1,19 +1,21 @@
 //! Object data in a backup. Each chunk is stored once, whichever objects refer to it.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 
 use atoll_core::format::manifest;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
 use atoll_core::model::services::backup::{BatchId, BatchKind};
-use atoll_objects::Objects;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::batch::{BatchReader, Blob, BlobKind, ChunkHash, pack_name};
+use crate::backup::chunk_map::{ChunkMap, ChunkSet};
 use crate::backup::error::BackupError;
+use crate::backup::image::ScratchSpace;
 use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter, Reference};
 use crate::backup::repair::intact;
+use crate::backup::service::BackupService;
 use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
@@ -64,24 +66,36 @@ pub(super) fn hash_of(blob: &Blob) -> Option<ChunkHash> {
     }
 }
 
+pub(super) fn hashes_of(index: &[Blob]) -> Vec<ChunkHash> {
+    index.iter().filter_map(hash_of).collect()
+}
+
+/// Returns the hash of a chunk, unless the chunk is a list. A list is read even if it is stored.
+fn data_hash(chunk: &Reference) -> Option<ChunkHash> {
+    (!chunk.is_manifest).then(|| chunk.id.into())
+}
+
 /// The chunks in the batches that are not known to be damaged.
-#[derive(Default)]
 pub(super) struct StoredChunks {
-    pub(super) hashes: HashSet<ChunkHash>,
+    pub(super) hashes: ChunkSet,
 }
 
 impl StoredChunks {
-    pub(super) async fn load(target: &Target, manifest: &mut Manifest) -> Result<Self, BackupError> {
-        let mut stored = Self::default();
+    pub(super) async fn load(
+        target: &Target,
+        manifest: &mut Manifest,
+        scratch: ScratchSpace<'_>,
+    ) -> Result<Self, BackupError> {
+        let mut hashes = ChunkSet::new(&target.io, scratch);
         let mut indexes = indexes(target, manifest);
         while let Some((id, index)) = indexes.next().await {
             match index {
                 Err(error) if error.is_corruption() => manifest.on_damage(id, &error),
                 _ if manifest.is_damaged(id) => {}
-                index => stored.hashes.extend(index?.iter().filter_map(hash_of)),
+                index => hashes.insert_all(hashes_of(&index?), ()).await?,
             }
         }
-        Ok(stored)
+        Ok(Self { hashes })
     }
 
     /// Commits the chunks that are not stored yet. Returns the hashes of all referenced chunks,
@@ -89,28 +103,34 @@ impl StoredChunks {
     pub(super) async fn store(
         &mut self,
         writer: &mut ManifestWriter,
-        objects: &Objects,
+        backups: &BackupService,
         mut references: Vec<Reference>,
         progress: &JobProgressTracker,
     ) -> Result<Vec<ChunkHash>, BackupError> {
+        let objects = &backups.objects;
         let mut hashes = BTreeSet::<ChunkHash>::new();
         let mut failed = HashSet::new();
         let mut batch = writer.start_batch();
         let mut archived: Option<ChunkReader> = None;
         while !references.is_empty() {
             let mut needed = std::mem::take(&mut references);
-            needed.retain(|chunk| {
-                let is_first = hashes.insert(chunk.id.into());
-                (is_first && !self.hashes.contains(&chunk.id.into())) || chunk.is_manifest
-            });
+            needed.retain(|chunk| hashes.insert(chunk.id.into()) || chunk.is_manifest);
+            let (_, needed) = self.hashes.partition(needed, data_hash).await?;
             let reads = stream::iter(needed)
                 .map(|chunk| async move { (chunk, objects.read_chunk(chunk.partition, chunk.id).await) });
             let mut reads = reads.buffered(READS_IN_FLIGHT).boxed();
             while let Some((chunk, read)) = reads.next().await {
                 let mut read = read.ok();
+                let is_stored = self.hashes.contains(chunk.id.into()).await?;
                 // Without the list, a prune would delete the only copy of the listed chunks.
-                if read.is_none() && self.hashes.contains(&chunk.id.into()) {
-                    read = read_archived(&mut archived, writer, chunk.id).await?;
+                if read.is_none() && is_stored {
+                    read = Box::pin(read_archived(
+                        &mut archived,
+                        writer,
+                        backups.scratch_space(),
+                        chunk.id,
+                    ))
+                    .await?;
                 }
                 let missing = &mut writer.manifest.header.missing_chunks;
                 let Some(bytes) = read else {
@@ -130,7 +150,8 @@ impl StoredChunks {
                     is_manifest: false,
                     ..chunk
                 }));
-                if self.hashes.insert(chunk.id.into()) {
+                if !is_stored {
+                    self.hashes.insert(chunk.id.into(), ()).await?;
                     progress.add_bytes(bytes.len() as u64);
                     batch.add(BlobKind::Chunk(chunk.id.into()), bytes).await?;
                 }
@@ -160,49 +181,54 @@ impl StoredChunks {
 async fn read_archived(
     reader: &mut Option<ChunkReader>,
     writer: &ManifestWriter,
+    scratch: ScratchSpace<'_>,
     id: ChunkId,
 ) -> Result<Option<Bytes>, BackupError> {
     let reader = match reader {
         Some(reader) => reader,
-        empty => empty.insert(ChunkReader::load(&writer.target, &writer.manifest).await?),
+        empty => empty.insert(ChunkReader::load(&writer.target, &writer.manifest, scratch).await?),
     };
-    if !reader.contains(id) {
-        return Ok(None);
-    }
     intact(reader.read(id).await)
 }
 
 /// Reads object data from a backup.
 pub(super) struct ChunkReader {
     target: Target,
-    locations: HashMap<ChunkHash, (BatchId, Blob)>,
+    locations: ChunkMap<(BatchId, Blob)>,
     /// The error for a batch whose index is unreadable. It matters only if a chunk is not found.
     pub(super) unreadable: Option<String>,
 }
 
 impl ChunkReader {
-    pub(super) async fn load(target: &Target, manifest: &Manifest) -> Result<Self, BackupError> {
+    pub(super) async fn load(
+        target: &Target,
+        manifest: &Manifest,
+        scratch: ScratchSpace<'_>,
+    ) -> Result<Self, BackupError> {
         let mut reader = Self {
             target: target.clone(),
-            locations: HashMap::new(),
+            locations: ChunkMap::new(&target.io, scratch),
             unreadable: None,
         };
         let mut indexes = indexes(target, manifest);
         while let Some((id, index)) = indexes.next().await {
             match index {
                 Err(error) if error.is_corruption() => reader.unreadable = Some(error.to_string()),
-                index => reader.locations.extend(
-                    index?
-                        .into_iter()
-                        .filter_map(|blob| Some((hash_of(&blob)?, (id, blob)))),
-                ),
+                index => {
+                    for blob in index? {
+                        if let Some(hash) = hash_of(&blob) {
+                            reader.locations.insert(hash, (id, blob)).await?;
+                        }
+                    }
+                }
             }
         }
         Ok(reader)
     }
 
-    pub(super) fn contains(&self, id: ChunkId) -> bool {
-        self.locations.contains_key(&id.into())
+    async fn contains_all(&self, ids: &[ChunkId]) -> Result<bool, BackupError> {
+        let hashes: Vec<ChunkHash> = ids.iter().copied().map(ChunkHash::from).collect();
+        Ok(self.locations.get_all(&hashes).await?.iter().all(Option::is_some))
     }
 
     /// Returns the error for an object whose chunks the backup does not contain.
@@ -221,9 +247,8 @@ impl ChunkReader {
         &self,
         version: &ObjectVersion,
     ) -> Result<Option<Vec<ChunkId>>, BackupError> {
-        let has_all = |ids: &Vec<ChunkId>| ids.iter().all(|id| self.locations.contains_key(&(*id).into()));
         let mut ids = version.chunks();
-        if matches!(version.bytes, ObjectBytes::Manifests(_)) && has_all(&ids) {
+        if matches!(version.bytes, ObjectBytes::Manifests(_)) && self.contains_all(&ids).await? {
             for id in std::mem::take(&mut ids) {
                 let Some(listed) = manifest::decode(&self.read(id).await?) else {
                     return Ok(None);
@@ -231,15 +256,19 @@ impl ChunkReader {
                 ids.extend(listed.into_iter().map(|chunk| chunk.id));
             }
         }
-        Ok(Some(ids).filter(has_all))
+        Ok(self.contains_all(&ids).await?.then_some(ids))
     }
 
-    /// Reads a chunk that [`Self::chunks_of`] has returned.
+    /// Reads a chunk. Fails with [`Self::no_data`] if the backup does not contain the chunk.
     pub(super) async fn read(&self, id: ChunkId) -> Result<Bytes, BackupError> {
-        let (batch, blob) = &self.locations[&id.into()];
-        let reader = BatchReader::new(&self.target, *batch);
+        let (batch, blob) = self
+            .locations
+            .get(id.into())
+            .await?
+            .ok_or_else(|| self.no_data())?;
+        let reader = BatchReader::new(&self.target, batch);
         let found = reader
-            .read(std::slice::from_ref(blob))
+            .read(std::slice::from_ref(&blob))
             .try_next()
             .await?
             .filter(|(_, bytes)| id.matches(bytes));

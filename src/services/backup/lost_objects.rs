@@ -143,9 +143,6 @@ impl ObjectRepair<'_> {
         if let Ok(bytes) = objects.read_stored_chunk(partition, id).await {
             return Ok((bytes, Checked::Intact));
         }
-        if !self.chunks.contains(id) {
-            return Err(self.chunks.no_data());
-        }
         let bytes = self.chunks.read(id).await?;
         if !self.is_dry_run {
             let chunk = Chunk::new(id.scope(), bytes.clone());

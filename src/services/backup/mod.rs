@@ -13,6 +13,7 @@
 //! The operations, which `service` and `worker` run on a schedule or as replicated `jobs`:
 //!
 //! - `archiver` adds log entries and snapshots through `copying`, and `chunks` adds their object data.
+//! - `chunk_map` holds the indexes of chunks in bounded memory.
 //! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
 //! - `restore_request` validates a restore, `restore_point` selects its cut, and `erasures` finds
@@ -25,6 +26,7 @@
 mod archiver;
 #[doc(hidden)]
 pub mod batch;
+mod chunk_map;
 mod chunks;
 mod claim;
 mod clone_detector;

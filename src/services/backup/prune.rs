@@ -2,7 +2,7 @@
 //!
 //! Files are deleted only after a manifest without them and a deletion record are durable.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 
 use atoll_core::inject_bug;
 use atoll_core::model::services::backup::{BatchId, BatchKind, bases_at, expire};
@@ -11,8 +11,10 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::archiver::Archiver;
 use crate::backup::batch::{BatchReader, Blob, ChunkHash};
-use crate::backup::chunks::{hash_of, indexes};
+use crate::backup::chunk_map::ChunkSet;
+use crate::backup::chunks::{hash_of, hashes_of, indexes};
 use crate::backup::error::BackupError;
+use crate::backup::image::ScratchSpace;
 use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter};
 use crate::backup::repair::{intact, remove_replaced_chunks, verify_batch};
 use crate::jobs::JobProgressTracker;
@@ -31,12 +33,17 @@ pub(super) async fn prune(
 ) -> Result<(), BackupError> {
     remove_expired(archiver, cutoff, progress).await?;
     remove_replaced_chunks(archiver, progress).await?;
-    let Archiver { writer, chunks, .. } = archiver;
+    let Archiver {
+        backups,
+        writer,
+        chunks,
+        ..
+    } = archiver;
     writer.commit_and_delete_released().await?;
     if !writer.manifest.header.needs_sweep && !is_exact {
         return Ok(());
     }
-    let Some(referenced) = referenced_chunks(writer, progress).await? else {
+    let Some(referenced) = referenced_chunks(writer, None, backups.scratch_space(), progress).await? else {
         return writer.commit().await;
     };
     let unused_percent_max = if is_exact { 0 } else { UNUSED_PERCENT_MAX };
@@ -48,25 +55,24 @@ pub(super) async fn prune(
         let Some(index) = intact(index)?.filter(|_| !writer.manifest.is_damaged(id)) else {
             continue;
         };
-        let is_live = |blob: &Blob| hash_of(blob).is_some_and(|hash| referenced.contains(&hash));
-        let (live, dead): (Vec<Blob>, Vec<Blob>) = index.into_iter().partition(is_live);
+        let (live, dead) = referenced.partition(index, hash_of).await?;
         let [live_bytes, dead_bytes] =
             [&live, &dead].map(|blobs| blobs.iter().map(Blob::stored_bytes).sum::<u64>());
         if dead_bytes * 100 > (live_bytes + dead_bytes) * unused_percent_max {
-            dead.iter()
-                .filter_map(hash_of)
-                .for_each(|hash| _ = chunks.hashes.remove(&hash));
+            for hash in hashes_of(&dead) {
+                chunks.hashes.remove(hash).await?;
+            }
             if live.is_empty() {
                 unused.push(id);
             } else {
-                sparse.push((id, live));
+                sparse.push(id);
             }
         }
     }
     // Free space first, because the target may be full.
     remove_batches(writer, unused);
     writer.commit_and_delete_released().await?;
-    repack(writer, sparse, progress).await?;
+    repack(writer, sparse, &referenced, progress).await?;
     writer.manifest.header.needs_sweep = writer.manifest.state.needs_repair();
     writer.commit_and_delete_released().await
 }
@@ -130,11 +136,14 @@ fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BatchId> {
     ids
 }
 
-/// Returns the chunks that the restore points need, or `None` if a repair must come first.
+/// Returns the chunks that the restore points need and that are not in `except`, or `None` if a
+/// repair must come first.
 pub(super) async fn referenced_chunks(
     writer: &mut ManifestWriter,
+    except: Option<&ChunkSet>,
+    scratch: ScratchSpace<'_>,
     progress: &JobProgressTracker,
-) -> Result<Option<HashSet<ChunkHash>>, BackupError> {
+) -> Result<Option<ChunkSet>, BackupError> {
     let mut batches = writer.manifest.batches.clone();
     batches.retain(|batch| batch.kind != BatchKind::Chunks);
     inject_bug!(
@@ -148,7 +157,7 @@ pub(super) async fn referenced_chunks(
     progress.start("finding unused object data", readers.len() as u64);
     let reads = stream::iter(readers).map(|reader| async move { (reader.id, reader.references().await) });
     let mut reads = reads.buffer_unordered(FILES_IN_FLIGHT).boxed();
-    let mut referenced = HashSet::new();
+    let mut referenced = ChunkSet::new(&writer.target.io, scratch);
     let mut has_unreadable = false;
     while let Some((id, hashes)) = reads.next().await {
         match hashes {
@@ -156,7 +165,7 @@ pub(super) async fn referenced_chunks(
                 writer.manifest.on_damage(id, &error);
                 has_unreadable = true;
             }
-            hashes => referenced.extend(hashes?),
+            hashes => add_except(&mut referenced, hashes?, except).await?,
         }
         progress.advance(1);
     }
@@ -164,16 +173,29 @@ pub(super) async fn referenced_chunks(
     if has_unreadable {
         let mut indexes = indexes(&writer.target, &writer.manifest);
         while let Some((_, index)) = indexes.next().await {
-            referenced.extend(intact(index)?.iter().flatten().filter_map(hash_of));
+            let hashes = hashes_of(&intact(index)?.unwrap_or_default());
+            add_except(&mut referenced, hashes, except).await?;
         }
     }
     Ok((!writer.manifest.state.needs_repair()).then_some(referenced))
 }
 
-/// Replaces batches with new batches that contain only the given blobs.
+async fn add_except(
+    set: &mut ChunkSet,
+    mut hashes: Vec<ChunkHash>,
+    except: Option<&ChunkSet>,
+) -> Result<(), BackupError> {
+    if let Some(except) = except {
+        (_, hashes) = except.partition(hashes, |hash| Some(*hash)).await?;
+    }
+    set.insert_all(hashes, ()).await
+}
+
+/// Replaces batches with new batches that contain only their referenced chunks.
 async fn repack(
     writer: &mut ManifestWriter,
-    mut sparse: Vec<(BatchId, Vec<Blob>)>,
+    mut sparse: Vec<BatchId>,
+    referenced: &ChunkSet,
     progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     progress.start("rewriting object data", sparse.len() as u64);
@@ -181,10 +203,12 @@ async fn repack(
         let mut batch = writer.start_batch();
         let mut replaced = Vec::new();
         while !batch.is_full()
-            && let Some((id, live)) = sparse.pop()
+            && let Some(id) = sparse.pop()
         {
-            let mut blobs = BatchReader::new(&writer.target, id).read(&live);
+            let reader = BatchReader::new(&writer.target, id);
             let copying = async {
+                let (live, _) = referenced.partition(reader.index().await?, hash_of).await?;
+                let mut blobs = reader.read(&live);
                 while let Some((blob, plain)) = blobs.try_next().await? {
                     progress.add_bytes(blob.stored_bytes());
                     batch.add(blob.kind, plain).await?;

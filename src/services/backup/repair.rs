@@ -107,10 +107,15 @@ pub(super) async fn repair(
     progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     let writer = &mut archiver.writer;
-    let mut intact_chunks = StoredChunks::load(&writer.target, &mut writer.manifest).await?;
+    let mut intact_chunks = StoredChunks::load(
+        &writer.target,
+        &mut writer.manifest,
+        archiver.backups.scratch_space(),
+    )
+    .await?;
     inject_bug!(
         ReuseDamagedBackupChunks,
-        intact_chunks = std::mem::take(&mut archiver.chunks)
+        std::mem::swap(&mut intact_chunks, &mut archiver.chunks)
     );
     archiver.chunks = intact_chunks;
     let mut damaged = writer.manifest.batches.clone();
@@ -171,18 +176,19 @@ pub(super) async fn remove_replaced_chunks(
     if damaged.is_empty() || writer.manifest.state.needs_repair() {
         return Ok(());
     }
-    let Some(mut needed) = referenced_chunks(writer, progress).await? else {
+    let scratch = archiver.backups.scratch_space();
+    let Some(needed) = referenced_chunks(writer, Some(&archiver.chunks.hashes), scratch, progress).await?
+    else {
         return Ok(());
     };
-    needed.retain(|hash| !archiver.chunks.hashes.contains(hash));
     let mut replaced = Vec::new();
     for batch in damaged {
         let is_needed = match intact(BatchReader::new(&writer.target, batch.id).index().await)? {
-            Some(index) => index
-                .iter()
-                .filter_map(hash_of)
-                .any(|hash| needed.contains(&hash)),
-            None => !needed.is_empty(),
+            Some(index) => {
+                let (found, _) = needed.partition(index, hash_of).await?;
+                !found.is_empty()
+            }
+            None => !needed.is_unused(),
         };
         if !is_needed {
             replaced.push(batch.id);
@@ -195,8 +201,8 @@ pub(super) async fn remove_replaced_chunks(
 /// Copies the readable chunks of a damaged batch, which the cluster may no longer have.
 async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError> {
     let reader = BatchReader::new(&archiver.writer.target, id);
-    let mut index = intact(reader.index().await)?.unwrap_or_default();
-    index.retain(|blob| hash_of(blob).is_some_and(|hash| !archiver.chunks.hashes.contains(&hash)));
+    let index = intact(reader.index().await)?.unwrap_or_default();
+    let (_, index) = archiver.chunks.hashes.partition(index, hash_of).await?;
     let packs: Vec<Vec<Blob>> = index
         .chunk_by(|one, next| one.pack == next.pack)
         .map(Vec::from)
@@ -208,8 +214,10 @@ async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError
         for blob in blobs {
             for (blob, plain) in intact(reader.open(vec![blob], stored.clone(), 0).await)?.unwrap_or_default()
             {
-                archiver.chunks.hashes.extend(hash_of(&blob));
-                batch.add(blob.kind, plain).await?;
+                if let Some(hash) = hash_of(&blob) {
+                    archiver.chunks.hashes.insert(hash, ()).await?;
+                    batch.add(blob.kind, plain).await?;
+                }
             }
         }
     }

@@ -61,7 +61,8 @@ impl<'a> Restore<'a> {
         progress: &'a JobProgressTracker,
     ) -> Result<String, BackupError> {
         if let RestoreScope::LostObjects { bucket, prefix } = &request.scope {
-            let chunks = &ChunkReader::load(target, &Manifest::load(target).await?).await?;
+            let chunks =
+                &ChunkReader::load(target, &Manifest::load(target).await?, backups.scratch_space()).await?;
             let repair = ObjectRepair {
                 backups,
                 chunks,
@@ -179,7 +180,7 @@ impl<'a> Restore<'a> {
         let erased = image
             .run(move |image| erasures.not_reflected_in(image.store(), resolved))
             .await?;
-        let chunks = ChunkReader::load(target, manifest).await?;
+        let chunks = ChunkReader::load(target, manifest, backups.scratch_space()).await?;
         Ok(Self {
             backups,
             request,

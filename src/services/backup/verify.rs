@@ -1,12 +1,13 @@
 //! Reads a whole backup, checks it against the Merkle roots in its manifest, and replays its log.
 
-use std::collections::HashSet;
-
 use atoll_core::model::RequestError;
 use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
 
-use crate::backup::batch::{self, BatchReader, Blob, FileHashes, INDEX, directory_root, pack_name};
-use crate::backup::chunks::hash_of;
+use crate::backup::batch::{
+    self, BatchReader, Blob, ChunkHash, FileHashes, INDEX, directory_root, pack_name,
+};
+use crate::backup::chunk_map::ChunkMap;
+use crate::backup::chunks::hashes_of;
 use crate::backup::error::BackupError;
 use crate::backup::image::{Image, ScratchSpace};
 use crate::backup::manifest::Manifest;
@@ -15,6 +16,31 @@ use crate::jobs::JobProgressTracker;
 
 /// Maximum number of problems in the error message.
 const PROBLEMS_SHOWN_MAX: usize = 20;
+
+/// Counts the chunks that are referenced but not stored, from batches in any order.
+struct MissingChunks {
+    is_stored: ChunkMap<bool>,
+    count: u64,
+}
+
+impl MissingChunks {
+    async fn add_stored(&mut self, hashes: Vec<ChunkHash>) -> Result<(), BackupError> {
+        for hash in hashes {
+            if self.count > 0 && self.is_stored.get(hash).await? == Some(false) {
+                self.count -= 1;
+            }
+            self.is_stored.insert(hash, true).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the references of one batch, which are distinct.
+    async fn add_referenced(&mut self, hashes: Vec<ChunkHash>) -> Result<(), BackupError> {
+        let (_, unknown) = self.is_stored.partition(hashes, |hash| Some(*hash)).await?;
+        self.count += unknown.len() as u64;
+        self.is_stored.insert_all(unknown, false).await
+    }
+}
 
 /// Verifies a backup and returns a summary.
 ///
@@ -28,15 +54,17 @@ pub async fn verify(
     let manifest = Manifest::load(target).await?;
     progress.start("verifying", manifest.size_bytes());
     let mut corrupt = Vec::new();
-    let mut stored = HashSet::new();
-    let mut referenced = HashSet::new();
+    let mut chunks = MissingChunks {
+        is_stored: ChunkMap::new(&target.io, scratch),
+        count: 0,
+    };
     for batch in &manifest.batches {
         let reader = BatchReader::new(target, batch.id);
         match verify_batch(&reader, batch, progress).await {
-            Ok(index) if batch.kind == BatchKind::Chunks => stored.extend(index.iter().filter_map(hash_of)),
+            Ok(index) if batch.kind == BatchKind::Chunks => chunks.add_stored(hashes_of(&index)).await?,
             Ok(_) => match reader.references().await {
                 Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
-                references => referenced.extend(references?),
+                references => chunks.add_referenced(references?).await?,
             },
             Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
             Err(error) => return Err(error),
@@ -55,7 +83,7 @@ pub async fn verify(
     if problems.is_empty() {
         problems = Box::pin(replay(target, &current, scratch, progress)).await?;
     }
-    let missing = referenced.difference(&stored).count();
+    let missing = chunks.count;
     if missing > 0 && problems.is_empty() {
         problems.push(format!(
             "{missing} chunks of object data were unavailable when they were archived: \

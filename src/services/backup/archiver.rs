@@ -33,7 +33,7 @@ use crate::backup::copying::{LogCopy, SnapshotCopy};
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, SnapshotParser};
 use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
-use crate::backup::repair::start_verification;
+use crate::backup::repair::{start_verification, verify_interval_min};
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
 use crate::cdc::RegionLog;
@@ -210,6 +210,12 @@ impl Archiver {
         last.plus(interval) < now || last > now.plus(log.max_clock_drift)
     }
 
+    /// Returns the interval between automatic verifications, which is longer for a large backup.
+    pub(super) fn verify_interval(&self) -> Duration {
+        let share_bytes = self.writer.manifest.size_bytes();
+        verify_interval_min(share_bytes, self.config.retention).max(self.config.verify_interval)
+    }
+
     /// Archives all changes so far, and takes snapshots. The log is also archived between
     /// snapshots, which can take hours.
     pub(super) async fn run(
@@ -237,7 +243,7 @@ impl Archiver {
         // A snapshot reuses stored chunks. One partition stands for each cycle of snapshots.
         let needs_verification = snapshots == Snapshots::Due
             && due.contains(&SYSTEM_PARTITION)
-            && self.config.verify_interval <= self.config.snapshot_interval;
+            && self.verify_interval() <= self.config.snapshot_interval;
         while let Some(partition) = due.pop_first() {
             if snapshots == Snapshots::All {
                 // The snapshot records the missing chunks again, except for those of deleted objects.

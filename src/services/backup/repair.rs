@@ -23,6 +23,18 @@ use crate::backup::manifest::Manifest;
 use crate::backup::prune::{referenced_chunks, remove_batches};
 use crate::jobs::JobProgressTracker;
 
+/// Size that one node verifies per day, which averages 12 MB/s.
+const VERIFIED_BYTES_PER_DAY: u64 = 1_000_000_000_000;
+const SECONDS_PER_DAY: u64 = 24 * 3600;
+
+/// Returns the shortest interval between verifications in which each node reads `share_bytes`.
+///
+/// The result stays well below `retention`, because a prune must otherwise verify the new object data.
+pub(super) fn verify_interval_min(share_bytes: u64, retention: Duration) -> Duration {
+    let days = share_bytes / VERIFIED_BYTES_PER_DAY;
+    Duration::from_secs(days * SECONDS_PER_DAY).min(retention / 2)
+}
+
 /// Lists the target, and verifies the batches whose size has changed.
 pub(super) async fn check_sizes(
     archiver: &mut Archiver,
@@ -235,5 +247,21 @@ pub(super) fn intact<T>(result: Result<T, BackupError>) -> Result<Option<T>, Bac
     match result {
         Err(error) if error.is_corruption() => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn verify_interval_grows_with_the_size_up_to_half_of_the_retention() {
+        let day = Duration::from_secs(SECONDS_PER_DAY);
+        for (gigabytes, days) in [(0, 0), (999, 0), (3_500, 3), (100_000, 15)] {
+            assert_eq!(
+                verify_interval_min(gigabytes * 1_000_000_000, day * 30),
+                day * days
+            );
+        }
     }
 }

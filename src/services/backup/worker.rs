@@ -38,6 +38,9 @@ const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of rounds between listings of the target, which is 10 minutes by default.
 const ROUNDS_PER_LISTING: u32 = 20;
+/// Size of a backup that adds a round between listings. It bounds the files listed per round to
+/// about 7,000.
+const LISTED_BYTES_PER_ROUND: u64 = 50_000_000_000;
 /// Maximum time for which a verification delays jobs and archiving.
 const VERIFY_SLICE: Duration = Duration::from_secs(2);
 /// Maximum pause between slices. A slice that spans an outage or a suspension can last for hours.
@@ -140,7 +143,8 @@ impl LeaderWorker for ArchiveWorker {
             Err(_) => self.failures.saturating_add(1),
         });
         if now >= self.list_at && result.is_ok() {
-            self.list_at = now + self.config.interval * ROUNDS_PER_LISTING;
+            let rounds = self.manifest().map_or(0, Manifest::size_bytes) / LISTED_BYTES_PER_ROUND;
+            self.list_at = now + self.config.interval * ROUNDS_PER_LISTING.max(rounds as u32);
             result = self.step(Step::CheckSizes, progress).await;
         }
         // Prune after a failure too, because the target may be full.
@@ -217,7 +221,7 @@ impl ArchiveWorker {
             return false;
         };
         let verified_at = archiver.writer.state().verified_at;
-        self.is_verifying() || verified_at.is_none_or(|at| archiver.is_due(at, self.config.verify_interval))
+        self.is_verifying() || verified_at.is_none_or(|at| archiver.is_due(at, archiver.verify_interval()))
     }
 
     /// Closes the backup and withdraws this node's reports about it.

@@ -22,6 +22,7 @@ use atoll_objects::erasure_coding::PackRegion;
 use atoll_runtime::env::Stream;
 use atoll_runtime::telemetry::{NodeCounters, Violation, Violations};
 use atoll_services::admin::{BandwidthAllocator, DepartureSurvey, Inspector, Inventory, exposure};
+use atoll_services::backup::{BackupService, BackupTask};
 use atoll_services::cdc::RegionLog;
 use atoll_services::join::Enroller;
 use bytes::Bytes;
@@ -33,6 +34,7 @@ pub(crate) struct PeerHandler {
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) violations: Arc<Violations>,
     pub(crate) agreement: Arc<Agreement>,
+    pub(crate) backups: Arc<BackupService>,
     pub(crate) bandwidth: Arc<BandwidthAllocator>,
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) confirmations: Arc<Confirmations>,
@@ -180,6 +182,7 @@ impl PeerRequestHandler for PeerHandler {
                     calls::ReplicateChunks::respond(&self.replicate(&from, &ids).await)
                 }
                 PeerRequest::SharedConfig(state) => Box::pin(self.exchange_config(from, &state)).await,
+                PeerRequest::Backup(task) => BackupTask::serve(&self.backups, &task).await,
                 PeerRequest::Chunks(request) => self.serve_chunks(&from, request).await,
                 PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(request)).await,
                 PeerRequest::Packs(request) => Box::pin(self.pack_region.handle(*request)).await,

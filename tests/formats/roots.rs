@@ -39,6 +39,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_auth::Session>();
     sampler.add::<atoll_auth::temporary::TemporaryKey>();
     sampler.add::<atoll_services::backup::BackupJobRecord>();
+    sampler.add::<atoll_services::backup::BackupTask>();
+    sampler.add::<atoll_services::backup::BackupTaskOutcome>();
     sampler.add::<atoll_services::backup::batch::Blob>();
     sampler.add::<atoll_services::backup::manifest::Reference>();
     sampler.add::<atoll_services::backup::manifest::Root>();

@@ -35,6 +35,7 @@ impl PeerRequest {
                 RpcScope::Cluster
             }
             Self::Log(..) | Self::LogEnds => regional("a log request"),
+            Self::Backup(_) => regional("a backup task"),
             Self::Barrier(_) => regional("a barrier request"),
             Self::Packs(_) => regional("a pack request"),
             Self::Durability(_) => regional("a durability request"),
@@ -96,6 +97,7 @@ mod tests {
         );
         for request in [
             PeerRequest::LogEnds,
+            PeerRequest::Backup("task".into()),
             PackRequest::Report.into(),
             DurabilityRequest::Report.into(),
             DepartureRequest::Chunks(None).into(),

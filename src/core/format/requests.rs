@@ -101,6 +101,8 @@ pub enum PeerRequest {
     /// Exchanges the shared configuration, in JSON. Sent only in clusters that grow by invites, whose
     /// nodes all support feature level 3.
     SharedConfig(Bytes),
+    /// Executes an encoded task for a backup's writer. Used only within a region, at feature level 3.
+    Backup(Bytes),
 }
 
 /// A request to the leader of some partitions. The response is a `Result` with a [`Frontier`].
@@ -271,6 +273,7 @@ impl PeerRequest {
             | Self::LinkUsage
             | Self::SharedConfig(_)
             | Self::ChunksLost(_)
+            | Self::Backup(_)
             | Self::Barrier(_)
             | Self::Relay(_)
             | Self::Replicate(_)

@@ -33,6 +33,7 @@ pub(crate) fn install(
         pack_region: Arc::clone(&objects.packs.region),
         local_chunks: Arc::clone(&objects.local_chunks),
         chunk_replicator: Arc::clone(&objects.chunk_replicator),
+        backups: Arc::clone(&services.backups),
         departure_survey: Arc::clone(&services.departure_survey),
         enroller: services.enroller.clone(),
         inspector: Arc::clone(&services.inspector),

@@ -30,6 +30,7 @@ use crate::backup::batch::BatchWriter;
 use crate::backup::chunks::StoredChunks;
 use crate::backup::claim::Claim;
 use crate::backup::copying::{LogCopy, SnapshotCopy};
+use crate::backup::delegation::Delegates;
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, SnapshotParser};
 use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
@@ -60,6 +61,7 @@ pub(super) struct Archiver {
     config: BackupConfig,
     pub(super) writer: ManifestWriter,
     pub(super) chunks: StoredChunks,
+    pub(super) delegates: Delegates,
     /// Whether the stored consumer is behind the manifest.
     is_consumer_stale: bool,
     /// The start of the previous round, or the time at which the backup was opened.
@@ -164,6 +166,7 @@ impl Archiver {
             config: config.clone(),
             writer,
             chunks,
+            delegates: Delegates::new(config.name, log),
             is_consumer_stale: true,
             round_started_at: Instant::now(),
         })
@@ -212,7 +215,8 @@ impl Archiver {
 
     /// Returns the interval between automatic verifications, which is longer for a large backup.
     pub(super) fn verify_interval(&self) -> Duration {
-        let share_bytes = self.writer.manifest.size_bytes();
+        let readers = self.delegates.available().len().max(1) as u64;
+        let share_bytes = self.writer.manifest.size_bytes() / readers;
         verify_interval_min(share_bytes, self.config.retention).max(self.config.verify_interval)
     }
 
@@ -443,9 +447,13 @@ impl Archiver {
         references: Vec<Reference>,
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
-        let storing = self
-            .chunks
-            .store(&mut self.writer, &self.backups, references, progress);
+        let storing = self.chunks.store(
+            &mut self.writer,
+            &self.backups,
+            &mut self.delegates,
+            references,
+            progress,
+        );
         let hashes = Box::pin(storing).await?;
         batch.add_references(&hashes).await
     }

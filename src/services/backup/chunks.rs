@@ -1,6 +1,6 @@
 //! Object data in a backup. Each chunk is stored once, whichever objects refer to it.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use atoll_core::format::manifest;
 use atoll_core::model::ids::PartitionId;
@@ -11,6 +11,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::batch::{BatchReader, Blob, BlobKind, ChunkHash, pack_name};
 use crate::backup::chunk_map::{ChunkMap, ChunkSet};
+use crate::backup::delegation::Delegates;
 use crate::backup::error::BackupError;
 use crate::backup::image::ScratchSpace;
 use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter, Reference};
@@ -20,7 +21,7 @@ use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
 /// Number of chunks that are read from the cluster concurrently.
-const READS_IN_FLIGHT: usize = 16;
+pub(super) const READS_IN_FLIGHT: usize = 16;
 /// Maximum number of missing chunks that are retried. The next snapshot retries all others.
 const MISSING_MAX: usize = 4096;
 
@@ -104,6 +105,7 @@ impl StoredChunks {
         &mut self,
         writer: &mut ManifestWriter,
         backups: &BackupService,
+        delegates: &mut Delegates,
         mut references: Vec<Reference>,
         progress: &JobProgressTracker,
     ) -> Result<Vec<ChunkHash>, BackupError> {
@@ -115,6 +117,13 @@ impl StoredChunks {
         while !references.is_empty() {
             let mut needed = std::mem::take(&mut references);
             needed.retain(|chunk| hashes.insert(chunk.id.into()) || chunk.is_manifest);
+            let (_, needed) = self.hashes.partition(needed, data_hash).await?;
+            let data: VecDeque<Reference> = needed
+                .iter()
+                .filter(|chunk| !chunk.is_manifest)
+                .copied()
+                .collect();
+            Box::pin(delegates.copy(writer, &mut self.hashes, data, progress)).await?;
             let (_, needed) = self.hashes.partition(needed, data_hash).await?;
             let reads = stream::iter(needed)
                 .map(|chunk| async move { (chunk, objects.read_chunk(chunk.partition, chunk.id).await) });

@@ -366,9 +366,15 @@ impl ManifestWriter {
         }
     }
 
-    pub(super) fn start_batch(&mut self) -> BatchWriter {
+    /// Returns the ID for a new batch.
+    pub(super) fn reserve_batch(&mut self) -> BatchId {
         let id = self.new_id();
         self.unfinished.insert(id);
+        id
+    }
+
+    pub(super) fn start_batch(&mut self) -> BatchWriter {
+        let id = self.reserve_batch();
         BatchWriter::new(&self.target, id)
     }
 
@@ -415,9 +421,11 @@ impl ManifestWriter {
         let old_copy = self.target.version(ROOT_COPY).await?;
         let old_root = self.target.version(ROOT).await?;
         self.check_unchanged(&old_root, &old_copy).await?;
-        // From here on, the newest batch may be committed even if the write reports an error.
-        if let Some(newest) = self.manifest.batches.last() {
-            self.unfinished.remove(&newest.id);
+        // From here on, the new batches may be committed even if the write reports an error.
+        for batch in self.manifest.batches.iter().rev() {
+            if !self.unfinished.remove(&batch.id) {
+                break;
+            }
         }
         self.manifest.header.revision = self.new_id();
         self.is_new = false;

@@ -14,6 +14,7 @@
 //!
 //! - `archiver` adds log entries and snapshots through `copying`, and `chunks` adds their object data.
 //! - `chunk_map` holds the indexes of chunks in bounded memory.
+//! - `delegation` sends each other node a `task` that copies or verifies a batch.
 //! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
 //! - `restore_request` validates a restore, `restore_point` selects its cut, and `erasures` finds
@@ -32,6 +33,7 @@ mod claim;
 mod clone_detector;
 mod cold;
 mod copying;
+mod delegation;
 mod envelope;
 mod erasures;
 mod error;
@@ -61,6 +63,7 @@ mod sites;
 mod summary;
 mod system_records;
 pub(crate) mod target;
+mod task;
 mod verify;
 mod worker;
 
@@ -78,4 +81,5 @@ pub use sites::Sites;
 pub use summary::describe_backups;
 pub use system_records::find_unusable_key;
 pub use target::Target;
+pub use task::{BackupTask, BackupTaskOutcome};
 pub use verify::verify;

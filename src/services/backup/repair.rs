@@ -3,7 +3,7 @@
 //! A damaged batch stays in the manifest for as long as a restore point needs it, because an
 //! operator may still recover its files.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use atoll_core::inject_bug;
@@ -74,10 +74,22 @@ pub(super) async fn verify_for(
     let mut remaining = manifest.batches.clone();
     remaining.retain(|batch| Some(batch.id) <= manifest.state.verify_next);
     remaining.sort_by_key(|batch| batch.id);
-    while let Some(batch) = remaining.pop() {
-        verify_batch(archiver, batch.id, progress).await?;
+    let mut confirmed = BTreeSet::<BatchId>::new();
+    while let Some(batch) = remaining.last().copied() {
+        if confirmed.is_empty() {
+            confirmed = Box::pin(archiver.delegates.verify(&archiver.writer, &remaining)).await;
+        }
+        remaining.pop();
+        // Only the writer's own read changes whether a batch counts as damaged.
+        let is_confirmed = confirmed.remove(&batch.id) && !archiver.writer.manifest.is_damaged(batch.id);
+        if is_confirmed {
+            progress.add_bytes(batch.bytes);
+        } else {
+            verify_batch(archiver, batch.id, progress).await?;
+        }
         progress.advance(batch.bytes);
-        if started.elapsed() >= duration {
+        let is_next_confirmed = remaining.last().is_some_and(|next| confirmed.contains(&next.id));
+        if started.elapsed() >= duration && !is_next_confirmed {
             break;
         }
     }
@@ -90,6 +102,18 @@ pub(super) async fn verify_for(
     writer.commit().await
 }
 
+/// Opens every blob of a batch.
+pub(super) async fn read_batch(
+    reader: &BatchReader,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let mut blobs = reader.read(&reader.index().await?);
+    while let Some((blob, _)) = blobs.try_next().await? {
+        progress.add_bytes(blob.stored_bytes());
+    }
+    Ok(())
+}
+
 /// Opens every blob of a batch, and records whether the batch is damaged.
 pub(super) async fn verify_batch(
     archiver: &mut Archiver,
@@ -97,14 +121,7 @@ pub(super) async fn verify_batch(
     progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     let reader = BatchReader::new(&archiver.writer.target, id);
-    let reading = async {
-        let mut blobs = reader.read(&reader.index().await?);
-        while let Some((blob, _)) = blobs.try_next().await? {
-            progress.add_bytes(blob.stored_bytes());
-        }
-        Ok::<_, BackupError>(())
-    };
-    match reading.await {
+    match read_batch(&reader, progress).await {
         Ok(()) => _ = archiver.writer.state_mut().damaged.remove(&id),
         Err(error) if error.is_corruption() => archiver.writer.manifest.on_damage(id, &error),
         Err(error) => return Err(error),

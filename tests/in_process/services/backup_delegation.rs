@@ -1,0 +1,174 @@
+//! Backups whose object data is copied and verified by several nodes.
+
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use atoll_core::config::BackupTarget;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_runtime::env::blocking::BlockingWork;
+use atoll_services::backup::{BackupError, BackupIo, ScratchStore, system_io};
+use futures_util::future::{BoxFuture, join_all};
+use object_store::ObjectStore;
+use tempfile::{TempDir, tempdir};
+
+use super::backup::{WRITER, large_files, run, table};
+use crate::harness::objects::content;
+use crate::harness::{ClusterNode, TestCluster, until};
+
+/// Enough chunks for two shares.
+const OBJECTS: Range<usize> = 0..256;
+/// Too large to be stored in a row.
+const OBJECT_BYTES: usize = 17_000;
+
+/// Intercepts the read of the backup's key, with which every task starts.
+#[derive(Default)]
+struct KeyFile {
+    reads: AtomicUsize,
+    is_stalled: AtomicBool,
+    is_wrong: AtomicBool,
+}
+
+impl BackupIo for KeyFile {
+    fn read_secret<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {
+        Box::pin(async move {
+            self.reads.fetch_add(1, Ordering::SeqCst);
+            if self.is_stalled.load(Ordering::SeqCst) {
+                std::future::pending::<()>().await;
+            }
+            Ok(vec![u8::from(self.is_wrong.load(Ordering::SeqCst)); 32])
+        })
+    }
+
+    fn open_bucket<'a>(
+        &'a self,
+        _: &'a BackupTarget,
+        _: &'a str,
+    ) -> BoxFuture<'a, Result<Arc<dyn ObjectStore>, BackupError>> {
+        unreachable!("the target is a directory")
+    }
+
+    fn create_scratch(&self, parent: &Path, reserve_bytes: u64) -> Result<ScratchStore, BackupError> {
+        system_io().create_scratch(parent, reserve_bytes)
+    }
+
+    fn blocking(&self) -> BlockingWork {
+        BlockingWork::Threads
+    }
+}
+
+/// A node other than the writer.
+struct Delegate {
+    name: String,
+    key: Arc<KeyFile>,
+}
+
+/// Starts three nodes with objects that are not archived yet.
+async fn start(target: &TempDir) -> (TestCluster, [Delegate; 2]) {
+    let names = ["us-1", "us-2", "us-3"];
+    let keys: [Arc<KeyFile>; 3] = Default::default();
+    let installed = keys.clone();
+    let cluster = TestCluster::builder()
+        .region("us", 3)
+        .tables(&table(target, &format!("{WRITER}\nkey_file = '/backup.key'")))
+        .ports(move |node, mut ports| {
+            let index = names.iter().position(|name| *name == node).unwrap();
+            ports.backup_io = Arc::<KeyFile>::clone(&installed[index]);
+            ports
+        })
+        .start_with_bucket()
+        .await;
+    let node = &cluster[0];
+    run(node, "create").await;
+    for first in OBJECTS.step_by(16) {
+        join_all((first..first + 16).map(|key| async move {
+            let body = content(&key.to_string(), OBJECT_BYTES);
+            node.s3(&format!("PUT /photos/{key}"), &[], &body)
+                .await
+                .expect(200);
+        }))
+        .await;
+    }
+    let writer = cluster.leader_among(&[0, 1, 2], SYSTEM_PARTITION).await;
+    let delegates = [(writer + 1) % 3, (writer + 2) % 3].map(|index| Delegate {
+        name: names[index].to_owned(),
+        key: Arc::clone(&keys[index]),
+    });
+    for delegate in &delegates {
+        delegate.key.reads.store(0, Ordering::SeqCst);
+    }
+    (cluster, delegates)
+}
+
+/// Returns the number of objects' worth of data that a node has added to the backup.
+fn copied(cluster: &TestCluster, delegate: &Delegate) -> usize {
+    let node = cluster.node(&delegate.name);
+    let counts = node.handles().counters.backups.get("main".parse().unwrap());
+    counts.written_bytes.get() as usize / OBJECT_BYTES
+}
+
+async fn assert_restorable(node: &ClusterNode) {
+    run(node, "verify").await;
+    run(node, "restore?namespace=photos&into=copy").await;
+    for key in OBJECTS {
+        let read = node.s3(&format!("GET /copy/{key}"), &[], "").await;
+        assert!(read.body == content(&key.to_string(), OBJECT_BYTES), "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn other_nodes_copy_chunks_once_and_find_damage() {
+    let target = tempdir().unwrap();
+    let (cluster, delegates) = start(&target).await;
+    run(&cluster[0], "create").await;
+    for delegate in &delegates {
+        assert!(copied(&cluster, delegate) >= OBJECTS.end / 2);
+        delegate.key.reads.store(0, Ordering::SeqCst);
+    }
+    let packs = large_files(&target);
+    assert_eq!(packs.len(), 2);
+    let mut bytes = fs::read(&packs[0]).unwrap();
+    bytes[1000] ^= 1;
+    fs::write(&packs[0], bytes).unwrap();
+    run(&cluster[0], "create?snapshot=true").await;
+    for delegate in &delegates {
+        assert!(delegate.key.reads.load(Ordering::SeqCst) > 0);
+    }
+    run(&cluster[0], "prune").await;
+    assert_restorable(&cluster[0]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn backup_is_complete_after_a_node_is_lost_during_its_task() {
+    let target = tempdir().unwrap();
+    let (mut cluster, [lost, healthy]) = start(&target).await;
+    lost.key.is_stalled.store(true, Ordering::SeqCst);
+    let create = "POST /v1/cluster/backups/main/create";
+    cluster.node(&healthy.name).api(create, &[], "").await.expect(202);
+    until(async || lost.key.reads.load(Ordering::SeqCst) > 0).await;
+    cluster.stop_node(&lost.name).await;
+    run(&cluster[0], "create").await;
+    assert!(copied(&cluster, &healthy) >= OBJECTS.end / 2);
+    assert_restorable(&cluster[0]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn node_with_another_key_adds_nothing() {
+    let target = tempdir().unwrap();
+    let (cluster, [wrong, healthy]) = start(&target).await;
+    wrong.key.is_wrong.store(true, Ordering::SeqCst);
+    let before = copied(&cluster, &wrong);
+    let node = cluster.node(&healthy.name);
+    run(node, "create").await;
+    assert!(wrong.key.reads.load(Ordering::SeqCst) > 0);
+    assert_eq!(copied(&cluster, &wrong), before);
+    assert_restorable(node).await;
+    cluster.stop().await;
+}

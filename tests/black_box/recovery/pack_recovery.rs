@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use atoll_core::config::ClusterConfig;
 use atoll_core::format::keys::packs::full_range;
@@ -362,8 +363,8 @@ async fn encrypted_slots_survive_a_restart_and_offline_verification_reports_its_
 
 /// Kills the `running` nodes, asserts that the first `copies` of them each have all catalog slots, and
 /// restarts those nodes.
-async fn assert_slot_copies(running: &[Region], copies: usize) {
-    running.iter().for_each(Region::kill);
+async fn assert_slot_copies(running: &[Arc<Region>], copies: usize) {
+    running.iter().for_each(|node| node.kill());
     let survivors = &running[..copies];
     let mut used = SlotSet::ALL;
     let mut counts = [0; 256];

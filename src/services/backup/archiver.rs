@@ -213,8 +213,11 @@ impl Archiver {
         last.plus(interval) < now || last > now.plus(log.max_clock_drift)
     }
 
-    /// Returns the interval between automatic verifications, which is longer for a large backup.
+    /// Returns the interval between automatic verifications. Only the default grows with the backup.
     pub(super) fn verify_interval(&self) -> Duration {
+        if self.config.verify_interval != self.config.snapshot_interval {
+            return self.config.verify_interval;
+        }
         let readers = self.delegates.available().len().max(1) as u64;
         let share_bytes = self.writer.manifest.size_bytes() / readers;
         verify_interval_min(share_bytes, self.config.retention).max(self.config.verify_interval)

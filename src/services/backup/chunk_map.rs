@@ -15,8 +15,8 @@ use crate::backup::image::ScratchSpace;
 use crate::backup::io::{BackupIo, ScratchStore};
 
 /// Number of entries at which a map spills. A backup of 900 GB in full chunks needs no database, and
-/// the hash table stays within 2^20 buckets.
-const SPILL_ENTRIES: usize = 900_000;
+/// the hash table stays within 2^20 buckets. Tests and simulations spill much smaller backups.
+const SPILL_ENTRIES: usize = if cfg!(feature = "testing") { 16 } else { 900_000 };
 /// Number of entries per write to the database. A write must be much smaller than a memtable.
 const ENTRIES_PER_WRITE: usize = 1 << 16;
 /// A family that has Bloom filters, and whose keys the store does not interpret.

@@ -319,6 +319,59 @@ async fn prune_removes_only_the_data_that_no_restore_point_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_with_spilled_indexes_is_pruned_and_restored() {
+    // Test builds spill at 16 entries, which both the kept and the deleted half exceed.
+    const OBJECTS: usize = 40;
+    const OBJECT_BYTES: usize = 17_000;
+    let target = tempdir().unwrap();
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, &format!("{WRITER}\nretention_ms = 1000")))
+        .start_with_bucket()
+        .await;
+    let node = &cluster[0];
+    let body = |key: usize| content(&key.to_string(), OBJECT_BYTES);
+    let upload = async |key: usize| {
+        node.s3(&format!("PUT /photos/{key}"), &[], &body(key))
+            .await
+            .expect(200);
+    };
+    let stored_objects = || {
+        let files = large_files(&target).into_iter().flat_map(fs::metadata);
+        files.map(|file| file.len() as usize).sum::<usize>() / OBJECT_BYTES
+    };
+    run(node, "create").await;
+    for key in 0..OBJECTS {
+        upload(key).await;
+    }
+    run(node, "create").await;
+    assert!(stored_objects() > OBJECTS / 2);
+    for key in (0..OBJECTS).step_by(2) {
+        node.s3(&format!("DELETE /photos/{key}"), &[], "")
+            .await
+            .expect(204);
+    }
+    run(node, "create?snapshot=true").await;
+    until(async || {
+        run(node, "prune").await;
+        stored_objects() <= OBJECTS / 2
+    })
+    .await;
+    run(node, "verify").await;
+    // The writer's index must no longer list the pruned chunks.
+    for key in (0..OBJECTS).step_by(2) {
+        upload(key).await;
+    }
+    run(node, "create").await;
+    run(node, "restore?namespace=photos&into=copy").await;
+    for key in 0..OBJECTS {
+        let read = node.s3(&format!("GET /copy/{key}"), &[], "").await;
+        assert!(read.body == body(key), "{key}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_namespace_is_restored_without_its_erased_keys() {
     let target = tempdir().unwrap();
     let cluster = TestCluster::builder()

@@ -21,7 +21,9 @@ use atoll_objects::chunks::{ChunkReads, ChunkReplicator, LocalChunks, QuorumChun
 use atoll_objects::erasure_coding::PackRegion;
 use atoll_runtime::env::Stream;
 use atoll_runtime::telemetry::{NodeCounters, Violation, Violations};
-use atoll_services::admin::{BandwidthAllocator, DepartureSurvey, Inspector, Inventory, exposure};
+use atoll_services::admin::{
+    BandwidthAllocator, DepartureSurvey, Inspector, Inventory, decode_regional_request, exposure,
+};
 use atoll_services::backup::{BackupService, BackupTask};
 use atoll_services::cdc::RegionLog;
 use atoll_services::join::Enroller;
@@ -111,7 +113,11 @@ impl PeerRequestHandler for PeerHandler {
         request: &'a Bytes,
     ) -> BoxFuture<'a, Result<Bytes, DecodeError>> {
         Box::pin(async move {
-            let request = PeerRequest::decode_shared(request)?;
+            let request = if from.region == self.identity.region {
+                decode_regional_request(request)?
+            } else {
+                PeerRequest::decode_shared(request)?
+            };
             if from.region != self.identity.region {
                 if !request.is_background() {
                     self.counters.cross_region_requests.increment();

@@ -49,10 +49,6 @@ const CONCURRENT_REQUESTS: usize = 16;
 /// Limits for the busiest idle node in a region of any size.
 const MESSAGES_PER_SECOND_MAX: u64 = 400;
 const BYTES_PER_SECOND_MAX: u64 = 64_000;
-/// Additional limits for the first node, which can coordinate one durability survey in a [`WINDOW`].
-/// A survey queries each node, and sends each node a description of all nodes.
-const SURVEY_MESSAGES_PER_NODE_MAX: u64 = 10;
-const SURVEY_BYTES_PER_PAIR_MAX: u64 = 200;
 /// Limit on a node's replicas: the region group, and three replicas of under three groups per node.
 const GROUPS_HELD_MAX: usize = 10;
 /// Time after a crash within which every node must route to the new leaders.
@@ -77,9 +73,8 @@ pub fn check(nodes: u64, options: &GrowthOptions) -> bool {
     let mut region = Region::new(nodes, options);
     println!(
         "| Step | Seconds | Raft groups | Most held | Most led | Messages/s, mean | Messages/s, maximum \
-         | Bytes/s, mean | Bytes/s, maximum | Most bytes from | First node, messages/s \
-         | First node, bytes/s |\n{}|",
-        "|--:".repeat(12)
+         | Bytes/s, mean | Bytes/s, maximum | Most bytes from |\n{}|",
+        "|--:".repeat(10)
     );
     let mut has_passed = true;
     if options.steps {
@@ -454,16 +449,13 @@ impl Region {
     }
 
     /// Prints the traffic since the last row, and returns whether it meets the limits for idle nodes.
-    /// The means and maxima of the traffic exclude the first node.
     fn print_row(&self, label: &str, elapsed: Duration) -> bool {
         let mut traffic = self.world.fabric().take_traffic();
         traffic.retain(|site, _| self.world.is_up(*site));
-        let first = traffic.remove(&self.site(1)).unwrap_or_default();
-        let rate = |count: u64| count * 1000 / elapsed.as_millis() as u64;
         let rates = |counts: Vec<u64>| {
             let mean = counts.iter().sum::<u64>() / counts.len().max(1) as u64;
             let max = counts.into_iter().max().unwrap_or(0);
-            [mean, max].map(rate)
+            [mean, max].map(|count| count * 1000 / elapsed.as_millis() as u64)
         };
         let [messages_mean, messages_max] = rates(traffic.values().map(|sent| sent.frames).collect());
         let [bytes_mean, bytes_max] = rates(traffic.values().map(|sent| sent.bytes).collect());
@@ -486,19 +478,14 @@ impl Region {
         }
         println!(
             "| {label} | {:.2} | {} | {held} | {led} | {messages_mean} | {messages_max} | {bytes_mean} \
-             | {bytes_max} | {} | {} | {} |",
+             | {bytes_max} | {} |",
             elapsed.as_secs_f64(),
             groups.len(),
-            busiest.map_or("", |(site, _)| site.as_str()),
-            rate(first.frames),
-            rate(first.bytes)
+            busiest.map_or("", |(site, _)| site.as_str())
         );
-        let nodes = self.added;
         held <= GROUPS_HELD_MAX
             && messages_max <= MESSAGES_PER_SECOND_MAX
             && bytes_max <= BYTES_PER_SECOND_MAX
-            && rate(first.frames) <= MESSAGES_PER_SECOND_MAX + rate(SURVEY_MESSAGES_PER_NODE_MAX * nodes)
-            && rate(first.bytes) <= BYTES_PER_SECOND_MAX + rate(SURVEY_BYTES_PER_PAIR_MAX * nodes * nodes)
     }
 
     fn request(&mut self, method: &str, path: &str, body: String) -> Result<Bytes, String> {

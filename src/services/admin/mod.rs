@@ -22,7 +22,7 @@ pub use bandwidth::BandwidthAllocator;
 pub use configuration::{ConfigProvider, ConfigurationView, FixedConfiguration, ReloadMode};
 pub use departure_survey::DepartureSurvey;
 pub use departures::Departures;
-pub use durability::{DurabilitySurveyor, Inventory};
+pub use durability::{DurabilitySurveyor, Inventory, decode_regional_request};
 pub use encryption::{EncryptionAdmin, EncryptionView, RewrapMode};
 pub use inspector::Inspector;
 pub use node_admin::{NodeAdmin, OtherRegions, QuorumRecoveryMode};

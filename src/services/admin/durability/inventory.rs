@@ -28,7 +28,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use crate::admin::durability::{shares, verifier};
+use crate::admin::durability::{compression, shares, verifier};
 use crate::admin::encryption::{EncryptionAdmin, RewrapMode};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
@@ -226,8 +226,9 @@ impl Inventory {
             PeerRequest::Durability(_) if !self.is_supported_by(node) => None,
             _ if node != self.identity.node => {
                 let router = &self.raft.as_ref()?.router;
+                let encoded = compression::encode_request(&request);
                 router
-                    .send_request(node, CallKind::AnyReplica, request.encode(), limit)
+                    .send_request(node, CallKind::AnyReplica, encoded, limit)
                     .await
                     .ok()
             }

@@ -6,13 +6,25 @@ use std::time::Duration;
 use atoll_cluster::rpc::broadcast;
 use atoll_core::format::{HeldPartitions, SurveyRoster};
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::DiskState;
+use atoll_core::model::objects::{DiskReport, DiskState, StorageReport};
 use tokio::time::timeout;
 
 use crate::admin::durability::inventory::Inventory;
 
 /// Time for which a survey waits for a node that is not a member. Such a node is usually stopped.
 const NON_MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns a report with only the fields that determine the placement of shards.
+fn layout_report(mut disks: Vec<DiskReport>) -> StorageReport {
+    for disk in &mut disks {
+        disk.path.clear();
+        disk.error = None;
+    }
+    StorageReport {
+        disks,
+        ..StorageReport::default()
+    }
+}
 
 /// Queries the disks and the replicas of all nodes that are not `excluded`.
 pub(super) async fn load(inventory: &Inventory, excluded: &BTreeSet<NodeId>) -> SurveyRoster {
@@ -54,7 +66,9 @@ pub(super) async fn load(inventory: &Inventory, excluded: &BTreeSet<NodeId>) -> 
                 .receivers
                 .extend((has_room && roster.staying.contains(&node)).then_some(node));
         }
-        roster.reports.push((node, response.map(|(storage, _)| storage)));
+        roster
+            .reports
+            .push((node, response.map(|(storage, _)| layout_report(storage.disks))));
     }
     roster
 }

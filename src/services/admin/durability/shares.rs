@@ -76,10 +76,12 @@ pub(super) fn assign(inventory: &Inventory, roster: &SurveyRoster) -> Option<Sha
 /// Runs all shares concurrently, and returns their sum. Fails as soon as any share fails.
 pub(super) async fn collect(
     census: &Census<'_>,
-    shares: Shares,
+    mut shares: Shares,
     scope: SurveyScope,
     recorded: BTreeMap<Subject, usize>,
 ) -> Result<SurveyCounts, CensusError> {
+    // A node that counts no partition takes part only to drain its queue of changes.
+    shares.retain(|_, counted| scope == SurveyScope::Changed || !counted.is_empty());
     let mut running = broadcast(shares, |(node, counted)| {
         let step = SurveyStep {
             roster: census.roster.clone(),

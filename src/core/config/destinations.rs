@@ -81,6 +81,8 @@ pub struct BackupConfig {
     pub snapshot_interval: Duration,
     /// Interval between automatic verifications, which read the whole backup.
     pub verify_interval: Duration,
+    /// Whether `verify_interval` was configured. The default grows with the size of the backup.
+    pub is_verify_interval_set: bool,
     /// Time for which restore points are kept.
     pub retention: Duration,
 }
@@ -297,6 +299,7 @@ impl Source<'_> {
                 Some(_) => duration("backup.verify_interval_ms", &raw.verify_interval_ms, DAY_MS)?,
                 None => snapshot_interval,
             },
+            is_verify_interval_set: raw.verify_interval_ms.is_some(),
             retention: duration("backup.retention_ms", &raw.retention_ms, 7 * DAY_MS)?,
         })
     }

@@ -215,7 +215,7 @@ impl Archiver {
 
     /// Returns the interval between automatic verifications. Only the default grows with the backup.
     pub(super) fn verify_interval(&self) -> Duration {
-        if self.config.verify_interval != self.config.snapshot_interval {
+        if self.config.is_verify_interval_set {
             return self.config.verify_interval;
         }
         let readers = self.delegates.available().len().max(1) as u64;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::{broadcast, calls};
 use atoll_core::model::RequestError;
+use atoll_core::model::cluster::poll_spacing;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{NodeId, Zone};
 use atoll_core::model::objects::{
@@ -32,6 +33,11 @@ const UNSETTLED_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of pack intervals between confirmations while nothing changes.
 const IDLE_INTERVALS: u32 = 10;
 const CONDITION: &str = "packs/catalog";
+
+/// Returns the pause between checks while an owner has no current copy. Each check queries all nodes.
+fn unsettled_pause(pack_interval: Duration, nodes: usize) -> Duration {
+    UNSETTLED_INTERVAL.min(pack_interval).max(poll_spacing(nodes))
+}
 
 /// A node that is not being removed.
 #[derive(Clone, Copy, PartialEq)]
@@ -301,9 +307,8 @@ impl Sharder {
             return self.commit(revision, ShardingStep::FinishRebuild).await;
         }
         if plan.is_waiting {
-            return Ok(Next::After(
-                UNSETTLED_INTERVAL.min(self.region.options.pack_interval),
-            ));
+            let pause = unsettled_pause(self.region.options.pack_interval, nodes.len());
+            return Ok(Next::After(pause));
         }
         if state.sealed.is_some() {
             let next = self.commit(revision, ShardingStep::Evict).await?;
@@ -402,6 +407,12 @@ mod tests {
             plan.keep_unreachable(SlotSet::ALL, &actual, &reachable);
             assert_eq!(plan.changed.contains_key(&0), reachable.contains(&old));
         }
+    }
+
+    #[test]
+    fn large_region_is_polled_less_often_while_an_owner_is_down() {
+        let pause = |nodes| unsettled_pause(Duration::from_secs(60), nodes).as_secs();
+        assert_eq!([9, 100, 250].map(pause), [2, 4, 10]);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use std::time::Duration;
 use atoll_core::model::consensus::{Layout, MembershipPlan, NodeRole, SplitLevel};
 use atoll_core::model::limits;
 use atoll_core::model::objects::{Pack, PackId};
+use atoll_storage::CatalogSlots;
 use axum::body::Body;
 use axum::http::{Method, Request};
 use bytes::Bytes;
@@ -203,12 +204,7 @@ impl Region {
                 )?;
                 self.objects += objects;
             }
-            Step::Pack { packs } => self.wait_for(|region| {
-                let found = region.packs().len();
-                (found >= packs)
-                    .then_some(())
-                    .ok_or_else(|| format!("only {found} packs exist"))
-            })?,
+            Step::Pack => self.wait_for(|region| region.check_packed())?,
             Step::Verify => self.verify()?,
             Step::Wait { seconds } => run_for(&mut self.world, Duration::from_secs(seconds)),
             Step::Idle => run_for(&mut self.world, WINDOW),
@@ -402,6 +398,20 @@ impl Region {
                 if handles.groups.leader(group.first) != Some(leader) {
                     return Err(format!("{site} does not route group {group} to {leader}"));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_packed(&self) -> Result<(), String> {
+        for site in &self.members {
+            let disk = &self.world.machine(*site).disk;
+            if !disk.chunks().ids().is_empty() {
+                return Err(format!("{site} still has replicas of chunks"));
+            }
+            let slots = CatalogSlots(disk.contents());
+            if matches!((slots.is_sharded(), slots.buffered_rows(1)), (Ok(true), Ok(1..))) {
+                return Err(format!("{site} still has buffered catalog rows"));
             }
         }
         Ok(())

@@ -28,8 +28,8 @@ pub enum Step {
     Write { records: u64 },
     /// Upload objects of one chunk each.
     Upload { objects: u64 },
-    /// Wait until this many packs are erasure-coded.
-    Pack { packs: usize },
+    /// Wait until all chunks are packed, their replicas are released and the catalog is up to date.
+    Pack,
     /// Read all records and objects back.
     Verify,
     /// Let time pass.
@@ -51,7 +51,8 @@ pub enum Step {
     Request { method: String, path: String },
 }
 
-/// Returns the script that grows a region to `nodes` nodes, and then loses a node.
+/// Returns the script that grows a region to `nodes` nodes, and then loses a node. The three
+/// measurements during the outage span a whole pack interval.
 pub fn default_script(nodes: u64) -> String {
     let mut script = "volumes\nset storage pack_after_ms 400\nset storage pack_interval_ms 10000\n\
                       set storage unsharded_catalog_rows 0\nlist 1\nadd 1\nwrite 64\n"
@@ -61,10 +62,9 @@ pub fn default_script(nodes: u64) -> String {
     }
     let _ = write!(
         script,
-        "list {nodes}\nadd {}\nsettle\nadd {nodes}\nsettle\nidle\nupload {nodes}\npack {}\n\
-         crash\nverify\nidle\nremove\nsettle\nrepair\nverify\n",
-        nodes - 1,
-        nodes / 3
+        "list {nodes}\nadd {}\nsettle\nadd {nodes}\nsettle\nidle\nupload {nodes}\npack\n\
+         crash\nverify\nidle\nidle\nidle\nremove\nsettle\nrepair\nverify\n",
+        nodes - 1
     );
     script
 }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use atoll_core::config::BackupTarget;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
@@ -13,6 +14,7 @@ use atoll_services::backup::{BackupError, BackupIo, ScratchStore, system_io};
 use futures_util::future::{BoxFuture, join_all};
 use object_store::ObjectStore;
 use tempfile::{TempDir, tempdir};
+use tokio::time::sleep;
 
 use super::backup::{WRITER, large_files, run, table};
 use crate::harness::objects::content;
@@ -22,6 +24,8 @@ use crate::harness::{ClusterNode, TestCluster, until};
 const OBJECTS: Range<usize> = 0..256;
 /// Too large to be stored in a row.
 const OBJECT_BYTES: usize = 17_000;
+/// The writer's interval between rounds while a backup has no restore point.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Intercepts the read of the backup's key, with which every task starts.
 #[derive(Default)]
@@ -65,6 +69,15 @@ struct Delegate {
     key: Arc<KeyFile>,
 }
 
+/// Creates the backup and waits for its last catch-up round. The next round is an hour later.
+async fn create_idle_backup(node: &ClusterNode) {
+    run(node, "create").await;
+    sleep(CATCH_UP_INTERVAL).await;
+    // The writer completes any round that is due between two jobs.
+    run(node, "prune").await;
+    run(node, "prune").await;
+}
+
 /// Starts three nodes with objects that are not archived yet.
 async fn start(target: &TempDir) -> (TestCluster, [Delegate; 2]) {
     let names = ["us-1", "us-2", "us-3"];
@@ -81,7 +94,7 @@ async fn start(target: &TempDir) -> (TestCluster, [Delegate; 2]) {
         .start_with_bucket()
         .await;
     let node = &cluster[0];
-    run(node, "create").await;
+    create_idle_backup(node).await;
     for first in OBJECTS.step_by(16) {
         join_all((first..first + 16).map(|key| async move {
             let body = content(&key.to_string(), OBJECT_BYTES);
@@ -91,6 +104,7 @@ async fn start(target: &TempDir) -> (TestCluster, [Delegate; 2]) {
         }))
         .await;
     }
+    assert!(large_files(target).is_empty(), "a round ran during the uploads");
     let writer = cluster.leader_among(&[0, 1, 2], SYSTEM_PARTITION).await;
     let delegates = [(writer + 1) % 3, (writer + 2) % 3].map(|index| Delegate {
         name: names[index].to_owned(),
@@ -169,6 +183,7 @@ async fn node_with_another_key_adds_nothing() {
     run(node, "create").await;
     assert!(wrong.key.reads.load(Ordering::SeqCst) > 0);
     assert_eq!(copied(&cluster, &wrong), before);
+    assert!(copied(&cluster, &healthy) >= OBJECTS.end / 2);
     assert_restorable(node).await;
     cluster.stop().await;
 }

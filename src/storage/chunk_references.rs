@@ -236,7 +236,7 @@ pub fn partitions_after(store: &dyn Store, after: Option<ChunkId>) -> Result<Nee
                 needed.insert((chunk, row.partition));
             }
             Referrer::Manifest(manifest) if manifest != chunk => {
-                listed.entry(manifest).or_default().push(chunk)
+                listed.entry(manifest).or_default().push(chunk);
             }
             _ => {}
         }

@@ -64,6 +64,7 @@ async fn start_region(nodes: usize, tables: &str) -> Cluster {
     let cluster = Cluster::builder()
         .regions(1)
         .nodes(nodes)
+        .replication_factor(3)
         .partitions(1)
         .tables(tables)
         .prepare()

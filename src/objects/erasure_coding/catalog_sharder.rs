@@ -39,6 +39,18 @@ fn unsettled_pause(pack_interval: Duration, nodes: usize) -> Duration {
     UNSETTLED_INTERVAL.min(pack_interval).max(poll_spacing(nodes))
 }
 
+/// Returns the number of owners per slot in a region with enough nodes.
+pub(super) fn owner_count(region: &PackRegion, stored_parity: u8) -> usize {
+    let config = &region.config;
+    let parity = match config.coding {
+        Coding::Fixed(scheme) => scheme.parity.max(stored_parity),
+        Coding::Auto | Coding::Off => stored_parity,
+    };
+    OWNERS_MIN
+        .max(usize::from(parity) + 1)
+        .max(config.replication_factor().get())
+}
+
 /// A node that is not being removed.
 #[derive(Clone, Copy, PartialEq)]
 struct Candidate {
@@ -173,17 +185,6 @@ impl Sharder {
         }
     }
 
-    fn owner_count(&self, stored_parity: u8) -> usize {
-        let config = &self.region.config;
-        let parity = match config.coding {
-            Coding::Fixed(scheme) => scheme.parity.max(stored_parity),
-            Coding::Auto | Coding::Off => stored_parity,
-        };
-        OWNERS_MIN
-            .max(usize::from(parity) + 1)
-            .max(config.replication_factor().get())
-    }
-
     fn update_intended(&mut self, stored_parity: u8) -> Result<(), RequestError> {
         let region = &self.region;
         let staying = staying_nodes(region);
@@ -198,7 +199,7 @@ impl Sharder {
                 .get(node)
                 .is_some_and(|since| since.elapsed() >= region.options.repair_after),
         });
-        let arguments = (candidates.collect::<Vec<_>>(), self.owner_count(stored_parity));
+        let arguments = (candidates.collect::<Vec<_>>(), owner_count(region, stored_parity));
         if arguments != self.intended_for {
             let (candidates, count) = &arguments;
             self.intended = (0..=u8::MAX)
@@ -216,7 +217,7 @@ impl Sharder {
 
     /// Shards the catalog once that saves space.
     async fn start(&mut self) -> Result<Next, RequestError> {
-        if staying_nodes(&self.region).len() <= self.owner_count(0) {
+        if staying_nodes(&self.region).len() <= owner_count(&self.region, 0) {
             return Ok(Next::Scheduled);
         }
         let limit = self.region.options.unsharded_catalog_rows;

@@ -21,6 +21,7 @@ use futures_util::{StreamExt as _, stream};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout};
 
+use crate::erasure_coding::catalog_sharder::owner_count;
 use crate::erasure_coding::region::{PackRegion, TIMEOUT};
 
 /// Time after which a read first tries the other owners of a slot.
@@ -228,6 +229,7 @@ type SlotHolders = BTreeMap<NodeId, bool>;
 #[derive(Default)]
 pub struct SlotSurvey {
     slots: BTreeMap<u8, SlotHolders>,
+    owner_count: usize,
     is_rebuilding: bool,
 }
 
@@ -264,6 +266,7 @@ impl SlotSurvey {
         }
         Ok(Self {
             slots,
+            owner_count: owner_count(region, state.parity),
             is_rebuilding: state.is_rebuilding,
         })
     }
@@ -272,12 +275,15 @@ impl SlotSurvey {
     #[must_use]
     pub fn has_pending(&self, responding: &BTreeSet<NodeId>, staying: &BTreeSet<NodeId>) -> bool {
         let is_down = |node: &NodeId| staying.contains(node) && !responding.contains(node);
+        let owners_min = self.owner_count.min(staying.intersection(responding).count());
         let is_pending = |holders: &SlotHolders| {
             let is_blocked = holders.keys().any(is_down) && !holders.values().any(|has_copy| *has_copy);
-            !is_blocked
-                && holders
-                    .iter()
-                    .any(|(node, has_copy)| !*has_copy && !is_down(node))
+            let is_copying = holders
+                .iter()
+                .any(|(node, has_copy)| !*has_copy && !is_down(node));
+            // A new node becomes an owner only in the sharder's next run.
+            let needs_owner = holders.len() < owners_min;
+            !is_blocked && (is_copying || needs_owner)
         };
         self.is_rebuilding || self.slots.values().any(is_pending)
     }

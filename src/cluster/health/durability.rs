@@ -118,6 +118,8 @@ pub struct DurabilityReport {
     pub failure_tolerance: Option<usize>,
     /// Age of the oldest evidence, in milliseconds.
     pub age_ms: u64,
+    /// The members that did not respond to the survey of at least one engine.
+    pub absent_nodes: BTreeSet<NodeId>,
     /// One entry for each kind of data in each placement.
     pub data: Vec<DataDurability>,
     /// The problems that any node of the region reports, each with its remedy.
@@ -184,6 +186,7 @@ impl DurabilityReport {
             state: DurabilityState::Unknown,
             failure_tolerance: None,
             age_ms: 0,
+            absent_nodes: BTreeSet::new(),
             data: Vec::new(),
             problems: Vec::new(),
         };
@@ -256,6 +259,8 @@ impl DurabilityReport {
     ) {
         let age_ms = u64::try_from(survey.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.age_ms = self.age_ms.max(age_ms);
+        self.absent_nodes
+            .extend(&survey.result.staying - &survey.result.nodes);
         // A survey that counted copies that have been lost since proves nothing.
         let down = checker.groups.unreachable_nodes().suspected;
         let now = checker.clock.tick();

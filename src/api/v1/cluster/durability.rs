@@ -64,6 +64,7 @@ pub(super) fn describe(report: DurabilityReport) -> RedundancyReport {
         state: describe_state(report.state),
         failure_tolerance: report.failure_tolerance,
         age_ms: report.age_ms,
+        absent_nodes: report.absent_nodes.iter().map(ToString::to_string).collect(),
         data: data.collect(),
         problems: report.problems,
     }

@@ -151,13 +151,14 @@ async fn apply(
     action: NodeAction,
     is_done: impl Fn(Option<&RegionNode>) -> bool,
 ) -> Result<Vec<DataRedundancy>, CliError> {
+    let added = matches!(action, NodeAction::Add).then_some(change.node.as_str());
     durability::with_spinner(client.change_node(change.node.as_str(), action)).await?;
     if change.no_wait {
         note("the data moves in the background: run `atoll node check` before you stop any node");
         return Ok(Vec::new());
     }
     wait(client, change, is_done).await?;
-    Ok(durability::wait_until_rebuilt(client).await?.data)
+    Ok(durability::wait_until_rebuilt(client, added).await?.data)
 }
 
 /// Waits until a membership change has completed for the node and for all partitions. Prints

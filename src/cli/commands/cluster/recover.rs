@@ -66,7 +66,7 @@ pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Comm
     let (raw, executed) = client.recover_nodes(&lost, args.force).await?;
     if !args.no_wait {
         wait(&client, &executed).await?;
-        durability::wait_until_rebuilt(&client).await?;
+        durability::wait_until_rebuilt(&client, None).await?;
     }
     let placed: usize = executed.placements.values().map(|plan| plan.groups.len()).sum();
     let summary = format!(

@@ -125,7 +125,11 @@ pub(crate) fn has_unrecognized_state(report: &RedundancyReport) -> bool {
 }
 
 /// Waits until the region has rebuilt all copies that it can, and prints the resulting redundancy.
-pub(crate) async fn wait_until_rebuilt(client: &Client) -> Result<RedundancyReport, CliError> {
+/// Also waits for an `added` node, because a survey finds no work for a node that is still starting.
+pub(crate) async fn wait_until_rebuilt(
+    client: &Client,
+    added: Option<&str>,
+) -> Result<RedundancyReport, CliError> {
     let mut poller = Poller::new(PollPace::Adaptive);
     let mut fewest_remote = u64::MAX;
     let mut fetched_at = Instant::now();
@@ -158,6 +162,14 @@ pub(crate) async fn wait_until_rebuilt(client: &Client) -> Result<RedundancyRepo
                  state: run `atoll node check` with a newer atoll binary before you stop any node"
                     .to_owned(),
             ));
+        }
+        if let Some(node) = added
+            && report.absent_nodes.iter().any(|absent| absent == node)
+        {
+            poller
+                .report_and_pause(format!("waiting for {node} to respond"))
+                .await;
+            continue;
         }
         let remote: u64 = report.data.iter().map(|data| data.remote).sum();
         if remote < fewest_remote {
@@ -269,7 +281,7 @@ mod tests {
         let survey = get(move || async move { Json(region) });
         let url = fake_node::start(Router::new().route("/v1/cluster/durability", survey)).await;
         let client = Client::new(url, &RequestOptions::for_test()).unwrap();
-        wait_until_rebuilt(&client).await
+        wait_until_rebuilt(&client, None).await
     }
 
     #[tokio::test]

@@ -58,6 +58,9 @@ pub struct RedundancyReport {
     pub failure_tolerance: Option<usize>,
     /// Age of the oldest evidence, in milliseconds.
     pub age_ms: u64,
+    /// The members that did not respond to the survey, and whose copies are not counted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent_nodes: Vec<String>,
     /// One entry for each kind of data in each placement.
     pub data: Vec<DataRedundancy>,
     /// The problems that any node of the region reports, each with its remedy.

@@ -19,7 +19,7 @@ use atoll_core::model::objects::{
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::Entropy;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::erasure_coding::catalog_share::{assignment, count_buffer};
 use crate::erasure_coding::catalog_totals;
@@ -170,6 +170,8 @@ pub(super) struct Sharder {
     cursor: Option<Vec<u8>>,
     /// The time of the last run if it found no work, and the nodes that were reachable then.
     idle: Option<(Instant, Vec<NodeId>)>,
+    /// The staying nodes at the last run. Empty if this node was not the leader then.
+    members: Vec<NodeId>,
 }
 
 impl Sharder {
@@ -182,6 +184,7 @@ impl Sharder {
             intended_for: (Vec::new(), 0),
             cursor: None,
             idle: None,
+            members: Vec::new(),
         }
     }
 
@@ -208,6 +211,22 @@ impl Sharder {
             self.intended_for = arguments;
         }
         Ok(())
+    }
+
+    /// Returns whether slots must move after a change of the leader or of the members.
+    fn has_new_handover(&mut self) -> Result<bool, RequestError> {
+        if !self.region.groups.leads_group(SYSTEM_PARTITION) {
+            self.members.clear();
+            return Ok(false);
+        }
+        if self.members == staying_nodes(&self.region) {
+            return Ok(false);
+        }
+        let Some(state) = self.region.slots().state()? else {
+            return Ok(false);
+        };
+        self.update_intended(state.parity)?;
+        Ok(assignment(&self.region)?.owners != self.intended)
     }
 
     async fn commit(&self, revision: u64, step: ShardingStep) -> Result<Next, RequestError> {
@@ -361,8 +380,10 @@ impl Worker for Sharder {
         {
             region.conditions.set(CONDITION, None);
             self.outages.clear();
+            self.members.clear();
             return Ok(Next::Scheduled);
         }
+        self.members = staying_nodes(region);
         let state = region
             .catalog(|catalog| catalog.slots().state())
             .await
@@ -370,6 +391,16 @@ impl Worker for Sharder {
         match state {
             Some(state) => Box::pin(self.advance(&state)).await.map_err(external),
             None => Box::pin(self.start()).await.map_err(external),
+        }
+    }
+
+    async fn notified(&mut self) {
+        loop {
+            sleep(UNSETTLED_INTERVAL).await;
+            // The next scheduled run reports a persistent error.
+            if matches!(self.has_new_handover(), Ok(true)) {
+                return;
+            }
         }
     }
 }

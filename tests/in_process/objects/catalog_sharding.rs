@@ -229,6 +229,7 @@ async fn last_copy_of_a_slot_is_protected_and_its_loss_affects_no_other_slot() {
     let mut cluster = region(5).start_with_bucket().await;
     upload(&cluster).await;
     settle(&cluster).await;
+    let assigned = slots(&cluster[0]).all_owners().unwrap();
     // Prevents the repair of the slot.
     cluster.config.storage.pack_interval = Duration::from_secs(3600);
     cluster.config.storage.repair_after = Duration::from_secs(3600);
@@ -239,6 +240,8 @@ async fn last_copy_of_a_slot_is_protected_and_its_loss_affects_no_other_slot() {
     cluster.start_nodes(&names).await;
     let node = &cluster[0];
     until(async || !is_rebuilding(node).await).await;
+    // The slots of the first stopped node may have started to move, and must return without delay.
+    until(async || slots(node).all_owners().unwrap() == assigned).await;
 
     let mut chunks = Vec::<ChunkId>::new();
     for number in 0..OBJECTS {

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::durability::baseline::SurveyHistory;
-use crate::admin::durability::outages::Outage;
+use crate::admin::durability::outages::{Outage, clear_postponement, report_postponement};
 use crate::admin::durability::surveyor::{DurabilitySurveyor, REFRESH_CHUNKS_MAX};
 
 /// Interval at which nodes exchange their reports, and between surveys while copies are missing.
@@ -264,6 +264,7 @@ impl Worker for DurabilityMonitor {
         }
         let (responding, shortest_uptime) = self.exchange().await;
         if self.should_wait(&responding) {
+            report_postponement(&self.surveyor.inventory);
             return Ok(Next::Scheduled);
         }
         let inventory = &self.surveyor.inventory;
@@ -305,6 +306,7 @@ impl Worker for DurabilityMonitor {
             self.repair_due = Instant::now() + REPAIR_THROTTLE.at_most(self.pause_max).delay(started);
             self.pause_max = 2 * idle_pause;
         }
+        clear_postponement(&self.surveyor.inventory);
         Ok(Next::Scheduled)
     }
 }

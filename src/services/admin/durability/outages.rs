@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
+use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -15,6 +16,23 @@ use crate::admin::durability::monitor::{DATING_ERROR_MAX, POLL_INTERVAL};
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Interval at which a full survey checks whether it is obsolete. A shorter survey always finishes.
 const OBSOLESCENCE_INTERVAL: Duration = Duration::from_secs(5);
+const POSTPONED_CONDITION: &str = "durability/postponed";
+
+/// Degrades the region while the previous survey remains visible. The failure detector misses a node
+/// that sends heartbeats but fails requests.
+pub(super) fn report_postponement(inventory: &Inventory) {
+    let condition = Condition {
+        subject: Subject::Chunks,
+        severity: Severity::Warning,
+        summary: "the redundancy is unconfirmed because a node failed to respond to a survey".to_owned(),
+        remedy: "Run `atoll node check` before you stop any node.".to_owned(),
+    };
+    inventory.conditions.set(POSTPONED_CONDITION, Some(condition));
+}
+
+pub(super) fn clear_postponement(inventory: &Inventory) {
+    inventory.conditions.set(POSTPONED_CONDITION, None);
+}
 
 /// The failures of the earlier attempts at a survey.
 #[derive(Default)]

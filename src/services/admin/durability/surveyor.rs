@@ -32,7 +32,7 @@ use crate::admin::durability::baseline::SurveyHistory;
 use crate::admin::durability::census::{Census, CensusError};
 use crate::admin::durability::inventory::Inventory;
 use crate::admin::durability::monitor::POLL_INTERVAL;
-use crate::admin::durability::outages::Attempts;
+use crate::admin::durability::outages::{Attempts, report_postponement};
 
 /// Time for which a status request waits for a new survey before it returns the previous result.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -132,7 +132,10 @@ impl DurabilitySurveyor {
                     }
                     Err(CensusError::ShareFailed(_)) => attempts.failed_shares += 1,
                     Err(CensusError::Obsolete(nodes)) => attempts.on_obsolete(nodes),
-                    Err(CensusError::Postponed) => sleep(POLL_INTERVAL).await,
+                    Err(CensusError::Postponed) => {
+                        report_postponement(&self.inventory);
+                        sleep(POLL_INTERVAL).await;
+                    }
                     Err(CensusError::Queue(error)) => {
                         return Err(RequestError::unavailable(error.to_string()));
                     }

@@ -146,7 +146,10 @@ impl EngineApiParts<'_> {
             departures: Arc::clone(&self.services.departures),
             departure_survey: Arc::clone(&self.services.departure_survey),
             inspector: Arc::clone(&self.services.inspector),
-            missing_objects: MissingObjects::new(self.objects.clone()),
+            missing_objects: MissingObjects::new(
+                self.objects.clone(),
+                Arc::clone(&self.services.backups.delegator),
+            ),
             objects: self.objects.clone(),
             security: Arc::clone(security),
             placements: Arc::clone(&self.coordinator.placements),
@@ -200,6 +203,7 @@ impl EngineApiParts<'_> {
             objects: self.objects.clone(),
             imports: ImportContext {
                 connector: Arc::clone(&self.import_sources),
+                delegator: Arc::clone(&self.services.backups.delegator),
                 iam: Arc::clone(&self.coordinator.iam),
                 store: Arc::clone(&self.state.database.store),
                 partitions: Arc::clone(&self.state.partitions),

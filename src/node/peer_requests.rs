@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use atoll_api::EngineApi;
+use atoll_api::s3::import::ImportVersion;
 use atoll_cluster::rpc::{PeerRequestHandler, RequestHandlerSlot, Rpc, RpcResult, calls};
 use atoll_cluster::state::NodeIdentity;
 use atoll_coordinator::cluster::Agreement;
@@ -17,14 +19,16 @@ use atoll_core::format::{
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::objects::object::ChunkId;
+use atoll_objects::ReadObject;
 use atoll_objects::chunks::{ChunkReads, ChunkReplicator, LocalChunks, QuorumChunks};
+use atoll_objects::delegation::{Task as _, TaskKind};
 use atoll_objects::erasure_coding::PackRegion;
 use atoll_runtime::env::Stream;
 use atoll_runtime::telemetry::{NodeCounters, Violation, Violations};
 use atoll_services::admin::{
     BandwidthAllocator, DepartureSurvey, Inspector, Inventory, decode_regional_request, exposure,
 };
-use atoll_services::backup::{BackupService, BackupTask};
+use atoll_services::backup::{BackupService, BackupTask, RestoreObject, VerifyBatch};
 use atoll_services::cdc::RegionLog;
 use atoll_services::join::Enroller;
 use bytes::Bytes;
@@ -36,6 +40,7 @@ pub(crate) struct PeerHandler {
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) violations: Arc<Violations>,
     pub(crate) agreement: Arc<Agreement>,
+    pub(crate) api: Arc<EngineApi>,
     pub(crate) backups: Arc<BackupService>,
     pub(crate) bandwidth: Arc<BandwidthAllocator>,
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
@@ -82,6 +87,17 @@ impl PeerHandler {
             Box::pin(ChunkReads::new(&self.chunk_replicator).fetch_for(from.region, id)).await;
         }
         self.local_chunks.handle_chunk_request(from, request).await
+    }
+
+    async fn serve_task(&self, request: &[u8]) -> Result<Bytes, DecodeError> {
+        let (kind, task) = TaskKind::split(request)?;
+        match kind {
+            TaskKind::WriteBackup => BackupTask::serve(&self.backups, task).await,
+            TaskKind::VerifyBatch => VerifyBatch::serve(&self.backups, task).await,
+            TaskKind::RestoreObject => RestoreObject::serve(&self.backups, task).await,
+            TaskKind::ReadObject => ReadObject::serve(&self.backups.objects, task).await,
+            TaskKind::ImportVersion => ImportVersion::serve(&self.api.s3, task).await,
+        }
     }
 
     async fn exchange_config(&self, from: PeerNode, state: &[u8]) -> Bytes {
@@ -188,7 +204,7 @@ impl PeerRequestHandler for PeerHandler {
                     calls::ReplicateChunks::respond(&self.replicate(&from, &ids).await)
                 }
                 PeerRequest::SharedConfig(state) => Box::pin(self.exchange_config(from, &state)).await,
-                PeerRequest::Backup(task) => BackupTask::serve(&self.backups, &task).await,
+                PeerRequest::Backup(task) => self.serve_task(&task).await?,
                 PeerRequest::Chunks(request) => self.serve_chunks(&from, request).await,
                 PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(request)).await,
                 PeerRequest::Packs(request) => Box::pin(self.pack_region.handle(*request)).await,

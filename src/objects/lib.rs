@@ -23,6 +23,7 @@
 //! - Expiration: `lifecycle`, `expirer` and `orphaned_uploads`.
 //! - Verification: `scrubber` detects corruption, `missing` finds objects without data, and
 //!   `exposure` measures the data that exists in only one region (decision 0111).
+//! - `delegation` divides the transfers of a job among the region's nodes.
 //! - `construction` creates the components and starts their workers.
 //!
 //! # Invariants
@@ -48,6 +49,7 @@
 
 pub mod chunks;
 mod construction;
+pub mod delegation;
 mod digests;
 pub mod erasure_coding;
 mod expirer;
@@ -81,7 +83,7 @@ pub(crate) use failed_uploads::FailedUploads;
 pub use frames::Sealer;
 pub use garbage::GarbageCollector;
 pub use lifecycle::Lifecycle;
-pub use missing::{MissingObject, MissingObjects, ScanDepth, ScanPosition};
+pub use missing::{MissingObject, MissingObjects, ReadObject, ScanDepth, ScanPosition};
 pub(crate) use orphaned_uploads::OrphanedUploads;
 pub(crate) use pull::ChunkPuller;
 pub(crate) use pull_worker::PullWorker;

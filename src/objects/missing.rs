@@ -8,24 +8,26 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::broadcast;
+use atoll_cluster::rpc::{RpcResult, broadcast};
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace, NodeId, SubKey};
 use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
-use atoll_core::model::objects::object::{ChunkId, ObjectBytes};
+use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectVersion};
 use atoll_core::model::partitions::partition_of;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::chunks::{ChunkReplicator, ChunkSource};
+use crate::delegation::{Delegator, Task, TaskKind};
 use crate::service::Objects;
 
-/// Number of versions that are checked concurrently, which hides the latency of other nodes.
+/// Number of versions that this node checks concurrently, which hides the latency of other nodes.
 const CONCURRENT_VERSIONS_MAX: usize = 16;
 /// Time after which a page ends early, so that large objects or slow nodes cause no client timeout.
 const PAGE_DURATION: Duration = Duration::from_secs(2);
@@ -70,17 +72,61 @@ pub struct ScannedPage {
     pub next: Option<ScanPosition>,
 }
 
+/// A request to read all data of a version, and to check it against its hashes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ReadObject {
+    bucket: Namespace,
+    key: Key,
+    version: Arc<ObjectVersion>,
+}
+
+impl ReadObject {
+    /// Returns whether another node has read the version. Otherwise, the caller must read it.
+    pub async fn delegate(
+        delegator: &Delegator,
+        bucket: &Namespace,
+        key: &Key,
+        version: &Arc<ObjectVersion>,
+    ) -> bool {
+        let Some(node) = delegator.assign(Self::KIND, version.size) else {
+            return false;
+        };
+        let task = Self {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            version: Arc::clone(version),
+        };
+        node.run(task).await == Some(true)
+    }
+}
+
+impl Task for ReadObject {
+    const KIND: TaskKind = TaskKind::ReadObject;
+    type Context = Objects;
+    /// Whether the version is readable.
+    type Output = bool;
+
+    fn execute(self, objects: &Objects) -> BoxFuture<'_, RpcResult<bool>> {
+        Box::pin(async move {
+            let read = objects.read_back(&self.bucket, &self.key, &self.version).await;
+            Ok(read.is_ok())
+        })
+    }
+}
+
 /// Scans the region's objects for missing data.
 pub struct MissingObjects {
     objects: Objects,
     replicator: Arc<ChunkReplicator>,
+    delegator: Arc<Delegator>,
 }
 
 impl MissingObjects {
-    pub fn new(objects: Objects) -> Self {
+    pub fn new(objects: Objects, delegator: Arc<Delegator>) -> Self {
         Self {
             replicator: Arc::clone(&objects.records.replicator),
             objects,
+            delegator,
         }
     }
 
@@ -99,10 +145,15 @@ impl MissingObjects {
         let listing = self.list(&bucket, after, limit, admission).await?;
         let mut page = ScannedPage::default();
         let mut entry = listing.next;
-        for entries in listing.entries.chunks(CONCURRENT_VERSIONS_MAX) {
+        let local = Semaphore::new(CONCURRENT_VERSIONS_MAX);
+        let concurrency = match depth {
+            ScanDepth::Locate => CONCURRENT_VERSIONS_MAX,
+            ScanDepth::Read => CONCURRENT_VERSIONS_MAX.max(self.delegator.concurrency(ReadObject::KIND)),
+        };
+        for entries in listing.entries.chunks(concurrency) {
             let checks: Vec<_> = entries
                 .iter()
-                .map(|entry| self.check(&bucket, entry, depth, admission))
+                .map(|entry| self.check(&bucket, entry, depth, &local, admission))
                 .collect();
             for missing in join_all(checks).await {
                 page.missing.extend(missing?);
@@ -184,6 +235,7 @@ impl MissingObjects {
         bucket: &Namespace,
         entry: &ObjectEntry,
         depth: ScanDepth,
+        local: &Semaphore,
         admission: &Admission,
     ) -> Result<Option<MissingObject>, RequestError> {
         let ListedObject::Version { summary, is_current } = &entry.item else {
@@ -204,6 +256,12 @@ impl MissingObjects {
             // The version was deleted after it was listed.
             return Ok(None);
         };
+        if depth == ScanDepth::Read
+            && ReadObject::delegate(&self.delegator, bucket, &key, &view.version).await
+        {
+            return Ok(None);
+        }
+        let _permit = local.acquire().await;
         // A failed read marks the corrupt copies, which the search below then excludes.
         if depth == ScanDepth::Read
             && Box::pin(self.objects.read_back(bucket, &key, &view.version))

@@ -11,6 +11,7 @@ use atoll_coordinator::Coordinator;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::cluster::placement::PlacementName;
+use atoll_objects::delegation::{Delegator, TASKS_PER_NODE};
 use atoll_objects::erasure_coding::Compactor;
 use atoll_objects::{ObjectLayer, Objects, Sweeper};
 use atoll_replication::maintenance::Redactor;
@@ -18,6 +19,7 @@ use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::CredentialsFn;
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::Database;
+use tokio::sync::Semaphore;
 
 use crate::admin::dropped_data::DroppedData;
 use crate::admin::durability::{DurabilityMonitor, DurabilitySurveyor};
@@ -278,6 +280,8 @@ fn backup_service(
     let log = region_log(cluster, node, coordinator);
     let iam = Arc::clone(&coordinator.iam);
     BackupService {
+        delegator: Arc::new(Delegator::new(log.router.clone(), Arc::clone(&node.peers))),
+        transfers: Semaphore::new(TASKS_PER_NODE),
         identity: node.identity,
         clock: Arc::clone(&node.clock),
         entropy: Arc::clone(&node.entropy),

@@ -45,6 +45,11 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_services::backup::manifest::Reference>();
     sampler.add::<atoll_services::backup::manifest::Root>();
     sampler.add::<atoll_api::s3::import::ImportProgress>();
+    sampler.add::<atoll_api::s3::import::ImportVersion>();
+    sampler.add::<atoll_objects::ReadObject>();
+    sampler.add::<atoll_objects::delegation::TaskKind>();
+    sampler.add::<atoll_services::backup::RestoreObject>();
+    sampler.add::<atoll_services::backup::VerifyBatch>();
     sampler.add::<atoll_core::model::objects::import::BucketImport>();
     sampler.add::<atoll_cluster::metadata::DnsDrain>();
     sampler.add::<atoll_cluster::internals::RetentionCap>();

@@ -123,7 +123,8 @@ impl Engine {
             render_metrics: Box::new(move || page()),
         });
         let relay_handler = Arc::<RequestHandlerSlot>::default();
-        let peer_handler = wiring::peer_requests::install(&components, metadata, Arc::clone(&relay_handler));
+        let peer_handler =
+            wiring::peer_requests::install(&components, metadata, &api, Arc::clone(&relay_handler));
         Ok(Self {
             base,
             components,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use atoll_api::EngineApi;
 use atoll_cluster::rpc::RequestHandlerSlot;
 use atoll_services::ClusterMetadata;
 
@@ -12,6 +13,7 @@ use crate::peer_requests::PeerHandler;
 pub(crate) fn install(
     engine: &EngineComponents,
     metadata: &ClusterMetadata,
+    api: &Arc<EngineApi>,
     relay_handler: Arc<RequestHandlerSlot>,
 ) -> Arc<PeerHandler> {
     let EngineComponents {
@@ -40,6 +42,7 @@ pub(crate) fn install(
         inventory: Arc::clone(&services.inventory),
         region_log: Arc::clone(&services.region_log),
         bandwidth: Arc::clone(&metadata.bandwidth),
+        api: Arc::clone(api),
         relay_handler,
     });
     handles.peer_handler.set(Arc::<PeerHandler>::downgrade(&handler));

@@ -8,6 +8,7 @@ use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectValue, Obje
 use atoll_core::model::services::backup::{BatchId, BatchKind};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use serde::{Deserialize, Serialize};
 
 use crate::backup::batch::{BatchReader, Blob, BlobKind, ChunkHash, pack_name};
 use crate::backup::chunk_map::{ChunkMap, ChunkSet};
@@ -270,19 +271,38 @@ impl ChunkReader {
 
     /// Reads a chunk. Fails with [`Self::no_data`] if the backup does not contain the chunk.
     pub(super) async fn read(&self, id: ChunkId) -> Result<Bytes, BackupError> {
+        self.locate(id).await?.read(&self.target).await
+    }
+
+    pub(super) async fn locate(&self, id: ChunkId) -> Result<ChunkLocation, BackupError> {
         let (batch, blob) = self
             .locations
             .get(id.into())
             .await?
             .ok_or_else(|| self.no_data())?;
-        let reader = BatchReader::new(&self.target, batch);
+        Ok(ChunkLocation { id, batch, blob })
+    }
+}
+
+/// The position of a chunk in a backup, from which a node can read it without an index.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ChunkLocation {
+    id: ChunkId,
+    batch: BatchId,
+    blob: Blob,
+}
+
+impl ChunkLocation {
+    pub(super) async fn read(self, target: &Target) -> Result<Bytes, BackupError> {
+        let Self { id, batch, blob } = self;
+        let reader = BatchReader::new(target, batch);
         let found = reader
             .read(std::slice::from_ref(&blob))
             .try_next()
             .await?
             .filter(|(_, bytes)| id.matches(bytes));
         let mismatch = || {
-            self.target.corrupt(
+            target.corrupt(
                 &reader.path(&pack_name(blob.pack)),
                 format!("chunk {id} does not match its hash"),
             )

@@ -2,19 +2,16 @@
 //!
 //! Delegation is best effort. The writer performs all work that no other node has completed.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::sync::Arc;
-use std::time::Duration;
 
-use atoll_cluster::rpc::{Rpc as _, RpcResult};
+use atoll_cluster::rpc::RpcResult;
 use atoll_core::model::RequestError;
-use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{BackupName, NodeId};
 use atoll_core::model::services::backup::{BackupBatch, BatchId};
-use atoll_replication::multiraft::CallKind;
+use atoll_objects::delegation::{Delegator, TaskKind};
 use futures_util::future::join_all;
-use tokio::time::Instant;
 
 use crate::backup::batch::{self, BatchReader, ChunkHash};
 use crate::backup::chunk_map::ChunkSet;
@@ -31,8 +28,6 @@ const SHARE_CHUNKS_MIN: usize = 128;
 const SHARE_CHUNKS_MAX: usize = 8192;
 /// Size below which reading a batch costs no more than delegating the read.
 const VERIFIED_BYTES_MIN: u64 = 1 << 20;
-/// Time for which a node receives no tasks after a failure, which may have taken [`TASK_TIMEOUT`].
-const EXCLUSION: Duration = Duration::from_secs(600);
 
 /// The result of one node's share of a copy.
 struct CopiedShare {
@@ -44,31 +39,20 @@ struct CopiedShare {
 /// The other nodes that work for the writer of one backup.
 pub(super) struct Delegates {
     backup: BackupName,
-    log: Arc<RegionLog>,
-    failed_at: BTreeMap<NodeId, Instant>,
+    delegator: Delegator,
 }
 
 impl Delegates {
     pub(super) fn new(backup: BackupName, log: &Arc<RegionLog>) -> Self {
         Self {
             backup,
-            log: Arc::clone(log),
-            failed_at: BTreeMap::new(),
+            delegator: Delegator::new(log.router.clone(), Arc::clone(&log.peers)),
         }
     }
 
     /// Returns the nodes that can receive a task.
     pub(super) fn available(&self) -> Vec<NodeId> {
-        let mut nodes = match &self.log.router {
-            Some(router) if self.log.active_level() >= FeatureLevel::V3 => router.reachable_peers(),
-            _ => Vec::new(),
-        };
-        nodes.retain(|node| {
-            self.failed_at
-                .get(node)
-                .is_none_or(|at| at.elapsed() >= EXCLUSION)
-        });
-        nodes
+        self.delegator.available(TaskKind::WriteBackup)
     }
 
     /// Commits batches with some of the distinct chunks in `pending`, and adds them to `stored`.
@@ -180,22 +164,16 @@ impl Delegates {
         batch: BatchId,
         work: BatchWork,
     ) -> RpcResult<BackupTaskOutcome> {
-        let router = self
-            .log
-            .router
-            .as_ref()
-            .expect("only a router reports available nodes");
         let task = BackupTask {
             backup: self.backup,
             revision: writer.header().revision,
             batch,
             work,
         };
-        Box::pin(router.call(node, CallKind::AnyReplica, task.encode(), TASK_TIMEOUT)).await?
+        self.delegator.send(node, task, TASK_TIMEOUT).await
     }
 
     fn on_failure(&mut self, node: NodeId, error: &dyn Display) {
-        tracing::warn!(backup = %self.backup, %node, %error, "a backup task failed; continuing without its node");
-        self.failed_at.insert(node, Instant::now());
+        self.delegator.on_failure(node, TaskKind::WriteBackup, error);
     }
 }

@@ -7,7 +7,7 @@ use atoll_core::model::time::Hlc;
 use atoll_runtime::env::store::Store;
 
 use crate::backup::error::BackupError;
-use crate::backup::image::{END, Image, ImageContents};
+use crate::backup::image::{END, Image};
 use crate::backup::manifest::Manifest;
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
@@ -37,7 +37,7 @@ impl KnownErasures {
             later.extend(reading.await??);
         }
         let scratch = backups.scratch_space();
-        let latest = Image::build(target, manifest, END, ImageContents::Nothing, scratch, progress).await?;
+        let latest = Image::build_system(target, manifest, END, scratch, progress).await?;
         // Damage after the restore point does not make the restore incomplete.
         if let Err(error) = latest.check_intact() {
             progress.warn(&format!(

@@ -5,8 +5,10 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_core::format::codec::{self, DecodeError};
@@ -19,7 +21,7 @@ use atoll_core::model::partitions::{SYSTEM_PARTITION, partition_of};
 use atoll_core::model::records::change::{ChangeMeta, Commit};
 use atoll_core::model::records::rows::{self, Row};
 use atoll_core::model::records::{RecordId, RowId, RowSource as _};
-use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
+use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind, bases_at};
 use atoll_core::model::time::Hlc;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::format_wall_time;
@@ -34,6 +36,7 @@ use crate::backup::error::BackupError;
 use crate::backup::io::ScratchStore;
 use crate::backup::manifest::Manifest;
 use crate::backup::repair::intact;
+use crate::backup::slices::halves;
 use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
@@ -106,6 +109,11 @@ pub(super) struct Image {
     database: ScratchStore,
     blocking: BlockingWork,
     pub(super) partitions: PartitionCount,
+    /// The partitions whose rows the image has.
+    pub(super) slice: Range<u16>,
+    /// Size of the rows that have been written, other than system records.
+    written_bytes: AtomicU64,
+    bytes_max: u64,
     /// The stored names of the namespaces that have, or once had, rows.
     pub(super) namespaces: Mutex<BTreeSet<Namespace>>,
     /// The partitions that could not be read completely. Their rows may be outdated.
@@ -175,7 +183,28 @@ fn previous_snapshot(batches: &[BackupBatch], index: usize, at: Hlc) -> Option<u
 }
 
 impl Image {
-    /// Reads the snapshots and replays the log.
+    /// Builds an image that has only the system records.
+    pub(super) async fn build_system(
+        target: &Target,
+        manifest: &Manifest,
+        at: Hlc,
+        scratch: ScratchSpace<'_>,
+        progress: &JobProgressTracker,
+    ) -> Result<Arc<Self>, BackupError> {
+        let slice = SYSTEM_PARTITION.0..SYSTEM_PARTITION.0 + 1;
+        Self::build(
+            target,
+            manifest,
+            at,
+            ImageContents::Nothing,
+            slice,
+            scratch,
+            progress,
+        )
+        .await
+    }
+
+    /// Reads the snapshots and replays the log. Stops early if the image [is oversized](Self::is_oversized).
     ///
     /// A damaged snapshot is replaced by an older snapshot. Other damage is skipped, so callers
     /// must use [`Self::check_intact`] or [`Self::report_damage`].
@@ -184,6 +213,7 @@ impl Image {
         manifest: &Manifest,
         at: Hlc,
         contents: ImageContents,
+        slice: Range<u16>,
         scratch: ScratchSpace<'_>,
         progress: &JobProgressTracker,
     ) -> Result<Arc<Self>, BackupError> {
@@ -194,11 +224,9 @@ impl Image {
                 "the first backup has not finished, so nothing is restorable yet".to_owned(),
             ));
         }
-        bases.retain(|partition, _| {
-            *partition == SYSTEM_PARTITION || !matches!(contents, ImageContents::Nothing)
-        });
+        bases.retain(|partition, _| slice.contains(&partition.0));
         loop {
-            let image = Self::create(target, manifest, at, contents.clone(), scratch).await?;
+            let image = Self::create(target, manifest, at, contents.clone(), slice.clone(), scratch).await?;
             image.load(target, manifest, &bases, progress).await?;
             let mut has_older = false;
             for (partition, damage) in &*image.damaged.lock() {
@@ -226,10 +254,33 @@ impl Image {
         scratch: ScratchSpace<'_>,
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
-        let bases = bases_at(&manifest.batches, from);
-        let image = Self::create(target, manifest, through, ImageContents::Everything, scratch).await?;
-        image.load(target, manifest, &bases, progress).await?;
-        image.check_intact()
+        let all = 0..manifest.header.partitions.get();
+        let mut pending = vec![all];
+        while let Some(slice) = pending.pop() {
+            let mut bases = bases_at(&manifest.batches, from);
+            bases.retain(|partition, _| slice.contains(&partition.0));
+            let contents = ImageContents::Everything;
+            let image = Self::create(target, manifest, through, contents, slice.clone(), scratch).await?;
+            image.load(target, manifest, &bases, progress).await?;
+            image.check_intact()?;
+            if image.is_oversized() {
+                pending.extend(halves(slice));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the slice must be divided. Such an image is incomplete, and must not be used.
+    pub(super) fn is_oversized(&self) -> bool {
+        self.slice.len() > 1 && self.written_bytes.load(Ordering::Relaxed) > self.bytes_max
+    }
+
+    pub(super) fn damaged_batches(&self) -> Vec<(PartitionId, BatchId)> {
+        let damaged = self.damaged.lock();
+        damaged
+            .iter()
+            .map(|(id, damage)| (*id, damage.batch.id))
+            .collect()
     }
 
     pub(super) fn check_intact(&self) -> Result<(), BackupError> {
@@ -282,6 +333,7 @@ impl Image {
         manifest: &Manifest,
         at: Hlc,
         contents: ImageContents,
+        slice: Range<u16>,
         scratch: ScratchSpace<'_>,
     ) -> Result<Arc<Self>, BackupError> {
         let io = Arc::clone(&target.io);
@@ -294,6 +346,9 @@ impl Image {
             database,
             blocking,
             partitions: manifest.header.partitions,
+            slice,
+            written_bytes: AtomicU64::new(0),
+            bytes_max: target.io.image_bytes_max(),
             namespaces: Mutex::default(),
             damaged: Mutex::default(),
             contents,
@@ -344,6 +399,9 @@ impl Image {
             }
             if is_needed(index) {
                 self.load_batch(target, batch, &mut replaying, progress).await?;
+            }
+            if self.is_oversized() {
+                return Ok(());
             }
         }
         for (partition, replay) in replaying {
@@ -466,6 +524,8 @@ impl Image {
             NameKey::encode_all(record).for_each(|name| set.put(Family::Names, &name, &[]));
         } else {
             self.namespaces.lock().insert(record.namespace.clone());
+            let bytes = (key.len() + row.len()) as u64;
+            self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 

@@ -34,6 +34,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRIES_MAX: usize = 5;
 /// Size of a temporary database's memtables, and of its block cache.
 const SCRATCH_MEMORY_BYTES: usize = 32 << 20;
+/// Default of [`BackupIo::image_bytes_max`]. Most restores are smaller, and read their rows only once.
+const IMAGE_BYTES_MAX: u64 = 16 << 30;
 
 /// Provides the secrets, S3 buckets, temporary databases and threads of backups and the cold store.
 pub trait BackupIo: Send + Sync + 'static {
@@ -49,6 +51,11 @@ pub trait BackupIo: Send + Sync + 'static {
 
     /// Creates an empty database below `parent` that leaves `reserve_bytes` free. May block.
     fn create_scratch(&self, parent: &Path, reserve_bytes: u64) -> Result<ScratchStore, BackupError>;
+
+    /// Returns the uncompressed size of rows above which a restore image is divided into slices.
+    fn image_bytes_max(&self) -> u64 {
+        IMAGE_BYTES_MAX
+    }
 
     /// Returns the executor for compression, encryption and access to temporary databases.
     fn blocking(&self) -> BlockingWork;

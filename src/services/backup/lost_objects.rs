@@ -3,22 +3,25 @@
 //! Chunks are addressed by content, so a repair changes no row. It is therefore safe while clients
 //! write, and it preserves version IDs, locks, part boundaries and encryption.
 
+use std::sync::Arc;
+
 use atoll_core::format::manifest;
 use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
 use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectVersion};
-use atoll_core::model::partitions::partition_of;
+use atoll_core::model::partitions::{PartitionSet, partition_of};
 use atoll_core::model::records::RecordType;
 use atoll_core::model::services::{Event, Value};
+use atoll_objects::ReadObject;
+use atoll_objects::delegation::TaskKind;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
 use crate::backup::live_requests::{namespaces_with_data, retry};
-use crate::backup::reconcile::UPLOADS_IN_FLIGHT;
 use crate::backup::rows::{live_pages, row_name};
 use crate::backup::service::BackupService;
 use crate::jobs::{JobProgressTracker, RowOutcome};
@@ -63,13 +66,20 @@ impl ObjectRepair<'_> {
         buckets.retain(|name| bucket.is_none_or(|bucket| bucket == name));
         self.progress.start("reading the objects", 0);
         let mut is_empty = true;
+        let partitions = PartitionSet::all(self.backups.identity.partitions);
         for bucket in &buckets {
-            let mut pages = live_pages(self.backups, bucket, prefix, Some(RecordType::Object));
+            let mut pages = live_pages(
+                self.backups,
+                bucket,
+                prefix,
+                Some(RecordType::Object),
+                &partitions,
+            );
             while let Some(page) = pages.try_next().await? {
                 is_empty &= page.is_empty();
                 let repairs: Vec<_> = page.iter().map(|event| self.repair_row(bucket, event)).collect();
                 stream::iter(repairs)
-                    .buffer_unordered(UPLOADS_IN_FLIGHT)
+                    .buffer_unordered(self.backups.delegator.concurrency(TaskKind::ReadObject))
                     .try_collect::<()>()
                     .await?;
             }
@@ -108,9 +118,14 @@ impl ObjectRepair<'_> {
         &self,
         bucket: &Namespace,
         key: &Key,
-        version: &ObjectVersion,
+        version: &Arc<ObjectVersion>,
     ) -> Result<Checked, BackupError> {
         inject_bug!(RestoreTrustsMetadata, return Ok(Checked::Intact));
+        if ReadObject::delegate(&self.backups.delegator, bucket, key, version).await {
+            self.progress.add_bytes(version.size);
+            return Ok(Checked::Intact);
+        }
+        let _permit = self.backups.transfers.acquire().await;
         let partition = partition_of(bucket, key, self.backups.identity.partitions);
         let mut has_lists = matches!(version.bytes, ObjectBytes::Manifests(_));
         let mut ids = version.chunks();

@@ -17,6 +17,7 @@
 //! - `delegation` sends each other node a `task` that copies or verifies a batch.
 //! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
+//! - `slices` bounds the size of an image, and `restore_writer` uploads objects on any node.
 //! - `restore_request` validates a restore, `restore_point` selects its cut, and `erasures` finds
 //!   the keys that it must skip. `live_requests` and `rows` access the destination.
 //! - `settings` plans the changes to settings, and `restore_settings` applies them.
@@ -56,10 +57,12 @@ mod restore_guard;
 mod restore_point;
 mod restore_request;
 mod restore_settings;
+mod restore_writer;
 mod rows;
 mod service;
 mod settings;
 mod sites;
+mod slices;
 mod summary;
 mod system_records;
 pub(crate) mod target;
@@ -76,10 +79,11 @@ pub use jobs::{BackupJobRecord, JobKind, Jobs};
 pub use manifest::Manifest;
 pub use owned_cold::{ColdClaim, OwnedColdStore};
 pub use restore_request::{RestorePoint, RestoreRequest, RestoreScope};
+pub use restore_writer::RestoreObject;
 pub use service::BackupService;
 pub use sites::Sites;
 pub use summary::describe_backups;
 pub use system_records::find_unusable_key;
 pub use target::Target;
 pub use task::{BackupTask, BackupTaskOutcome};
-pub use verify::verify;
+pub use verify::{VerifyBatch, verify};

@@ -15,13 +15,12 @@ use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::namespaces::{Assignment, NamespaceChange, location_name};
 use atoll_core::model::request::{Action, Request};
 use atoll_runtime::env::store::Store;
-use futures_util::TryStreamExt as _;
 use tokio::time::Instant;
 
 use crate::backup::error::BackupError;
 use crate::backup::live_requests::RETRY_TIME;
 use crate::backup::manifest::Manifest;
-use crate::backup::reconcile::Reconciler;
+use crate::backup::reconcile::{Findings, Reconciler};
 use crate::backup::restore::Restore;
 use crate::backup::service::BackupService;
 
@@ -56,7 +55,7 @@ pub(super) fn check_destination(
 
 /// Makes this engine the location of a destination. Returns `false` if a restore of the whole backup
 /// must skip the namespace, because it is empty in the backup and has moved to another engine.
-pub(super) async fn claim(reconciler: &Reconciler<'_>) -> Result<bool, BackupError> {
+pub(super) async fn claim(reconciler: &Reconciler<'_>, findings: &Findings) -> Result<bool, BackupError> {
     let restore = reconciler.restore;
     let destination = &reconciler.destination;
     let backups = restore.backups;
@@ -68,12 +67,7 @@ pub(super) async fn claim(reconciler: &Reconciler<'_>) -> Result<bool, BackupErr
         return Ok(engine.is_none());
     }
     let bucket = restore.settings.get(&source).bucket.map(|bucket| bucket.created);
-    let is_optional = restore.request.is_whole_cluster()
-        && bucket.is_none()
-        && reconciler
-            .wanted_pages()
-            .try_all(|page| std::future::ready(page.is_empty()))
-            .await?;
+    let is_optional = restore.request.is_whole_cluster() && bucket.is_none() && !findings.has_rows;
     if is_optional && !restore.settings.is_configured(&source) {
         return Ok(current.location() == engine);
     }

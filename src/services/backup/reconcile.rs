@@ -12,14 +12,14 @@ use atoll_core::format::keys::RowKey;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
 use atoll_core::model::objects::bucket::{ObjectQuery, Versioning};
-use atoll_core::model::objects::object::{NULL_VERSION, ObjectBytes, ObjectVersion};
-use atoll_core::model::objects::{Cause, EventType, Notification};
+use atoll_core::model::objects::object::ObjectVersion;
+use atoll_core::model::partitions::{PartitionSet, partition_of};
 use atoll_core::model::records::{RecordId, RecordType, RowId};
-use atoll_core::model::request::{Action, Operation, Precondition, Query, Transaction, WriteRequest};
+use atoll_core::model::request::{Action, Operation, Query};
 use atoll_core::model::results::{ObjectView, QueryResult};
-use atoll_core::model::services::restore::{are_equivalent, effective_version, transactions};
+use atoll_core::model::services::restore::{are_equivalent, transactions};
 use atoll_core::model::services::{Event, Selector, Value};
-use atoll_objects::{StoreFailure, UploadDestination, UploadKind};
+use atoll_objects::delegation::{TASKS_PER_NODE, TaskKind};
 use atoll_replication::partition::events;
 use atoll_replication::partition::reading::LiveRowReader;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
@@ -32,6 +32,7 @@ use crate::backup::live_requests::retry;
 use crate::backup::lost_objects::{Checked, ObjectRepair};
 use crate::backup::restore::Restore;
 use crate::backup::restore_request::RestoreRequest;
+use crate::backup::restore_writer::{RestoreWriter, VersionWrite};
 use crate::backup::rows::{
     Pages, current_version, has_chunks, is_delete_marker, is_versioned, live_pages, pages, reader_of,
     row_name, size_of_data,
@@ -40,9 +41,6 @@ use crate::jobs::{JobProgressTracker, RowOutcome};
 
 /// Number of concurrent writes of records, which lets them share commits.
 const WRITES_IN_FLIGHT: usize = 512;
-/// Number of concurrent writes of objects with chunks. Each buffers a few chunks.
-pub(super) const UPLOADS_IN_FLIGHT: usize = 8;
-const READ_AHEAD_CHUNKS: usize = 3;
 /// The column family of the image in which the rows that need no write are marked.
 const UNCHANGED_ROWS_FAMILY: Family = Family::Staging;
 
@@ -57,11 +55,25 @@ struct Comparison {
     uncertain: Vec<Event>,
 }
 
-/// Restores one namespace.
+/// The results of [`Reconciler::check`] for all slices of a namespace.
+#[derive(Clone, Default)]
+pub(super) struct Findings {
+    /// Number of live rows that the restore deletes or overwrites.
+    pub(super) replaced: usize,
+    example: Option<String>,
+    /// Whether the backup has visible rows.
+    pub(super) has_rows: bool,
+    /// Total size of the backup's rows.
+    pub(super) bytes: u64,
+}
+
+/// Restores the keys of one namespace that belong to the slice of an image.
+#[derive(Clone)]
 pub(super) struct Reconciler<'a> {
     pub(super) restore: &'a Restore<'a>,
     request: &'a RestoreRequest,
     progress: &'a JobProgressTracker,
+    image: Arc<Image>,
     /// The rows in the image.
     pub(super) source: Selector,
     pub(super) destination: Namespace,
@@ -73,19 +85,29 @@ impl<'a> Reconciler<'a> {
             restore,
             request: restore.request,
             progress: restore.progress,
+            image: Arc::clone(&restore.image),
             source,
             destination,
         }
     }
 
-    /// Repairs and marks the live rows that match the image, and checks that the restore may replace
-    /// the other rows. Changes no row. Returns the total size of the image's rows.
-    pub(super) async fn check(&self) -> Result<u64, BackupError> {
-        let Restore {
-            request, progress, ..
-        } = self.restore;
-        let mut replaced = 0;
-        let mut example = None;
+    pub(super) fn with_image(&self, image: &Arc<Image>) -> Self {
+        Self {
+            image: Arc::clone(image),
+            ..self.clone()
+        }
+    }
+
+    fn writer(&self) -> RestoreWriter<'_> {
+        RestoreWriter {
+            backups: self.restore.backups,
+            request: self.request,
+            destination: &self.destination,
+        }
+    }
+
+    /// Compares the live rows with the image. Changes no row.
+    pub(super) async fn check(&self, findings: &mut Findings) -> Result<(), BackupError> {
         let mut pages = self.live_pages(None);
         while !self.destination.is_whole_tenant()
             && let Some(page) = pages.try_next().await?
@@ -96,22 +118,34 @@ impl<'a> Reconciler<'a> {
                 mut extra,
                 ..
             } = self.compare(page).await?;
-            let checks: Vec<_> = equal
-                .into_iter()
-                .map(|event| self.keep_if_readable(event))
-                .collect();
-            let kept: Vec<_> = stream::iter(checks)
-                .buffer_unordered(UPLOADS_IN_FLIGHT)
-                .try_collect()
-                .await?;
-            self.mark_unchanged(kept.into_iter().flatten().collect()).await?;
-            extra.retain(|event| !request.keeps_extra && !is_delete_marker(event));
+            // A slice is discarded together with its marks, so `run` marks its rows instead.
+            if !self.restore.is_sliced() {
+                self.keep_equal(equal).await?;
+            }
+            extra.retain(|event| !self.request.keeps_extra && !is_delete_marker(event));
             different.append(&mut extra);
             different.retain(|event| !self.is_erased(&event.row));
-            replaced += different.len();
-            example = example.or_else(|| Some(row_name(&self.destination, &different.first()?.row)));
+            findings.replaced += different.len();
+            if findings.example.is_none() {
+                findings.example = different
+                    .first()
+                    .map(|event| row_name(&self.destination, &event.row));
+            }
         }
-        if let Some(example) = example.filter(|_| !request.may_replace_rows()) {
+        let mut pages = self.wanted_pages();
+        while let Some(page) = pages.try_next().await? {
+            findings.has_rows |= !page.is_empty();
+            findings.bytes += page.iter().map(size_of_data).sum::<u64>();
+        }
+        self.progress.advance(1);
+        Ok(())
+    }
+
+    /// Checks that the restore may replace the live rows that differ from the backup.
+    pub(super) fn check_replaced(&self, findings: &Findings) -> Result<(), BackupError> {
+        let request = self.request;
+        let replaced = findings.replaced;
+        if let Some(example) = findings.example.as_ref().filter(|_| !request.may_replace_rows()) {
             let problem = format!(
                 "the restore would delete or overwrite {example} ({replaced} in total), so no key was \
                  changed: pass --lost to only repair unreadable objects, --at to roll a namespace back \
@@ -121,15 +155,22 @@ impl<'a> Reconciler<'a> {
             if !request.is_dry_run {
                 return Err(BackupError::Rejected(problem));
             }
-            progress.warn(&problem);
+            self.progress.warn(&problem);
         }
-        let mut total = 0;
-        let mut pages = self.wanted_pages();
-        while let Some(page) = pages.try_next().await? {
-            total += page.iter().map(size_of_data).sum::<u64>();
-        }
-        progress.advance(1);
-        Ok(total)
+        Ok(())
+    }
+
+    /// Repairs and marks the live rows that match the image.
+    async fn keep_equal(&self, equal: Vec<Event>) -> Result<(), BackupError> {
+        let checks: Vec<_> = equal
+            .into_iter()
+            .map(|event| self.keep_if_readable(event))
+            .collect();
+        let kept: Vec<_> = stream::iter(checks)
+            .buffer_unordered(self.restore.backups.delegator.concurrency(TaskKind::ReadObject))
+            .try_collect()
+            .await?;
+        self.mark_unchanged(kept.into_iter().flatten().collect()).await
     }
 
     /// Returns the live row, unless it is an object whose data must be uploaded again.
@@ -220,20 +261,39 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
-    /// Deletes the live rows that the image does not have.
-    async fn delete_extra(&self, live: Vec<Event>) -> Result<(), BackupError> {
-        let request = self.request;
+    /// Marks the live rows that need no write, and deletes those that the image does not have.
+    async fn mark_or_delete(&self, live: Vec<Event>) -> Result<(), BackupError> {
         let Comparison {
+            equal,
             different,
-            mut extra,
+            extra,
             uncertain,
-            ..
         } = self.compare(live).await?;
+        if self.restore.is_sliced() {
+            self.keep_equal(equal).await?;
+        }
         self.mark_unchanged(uncertain).await?;
         if self.keeps_live_rows() {
             // Clients have written these rows since the check.
             return self.mark_unchanged(different).await;
         }
+        self.delete_extra(extra).await
+    }
+
+    /// Performs only the deletes of [`Self::run`]. The restore must be allowed to replace rows.
+    pub(super) async fn run_deletes(&self) -> Result<(), BackupError> {
+        let mut pages = self.live_pages(None);
+        while let Some(page) = pages.try_next().await? {
+            let mut extra = self.compare(page).await?.extra;
+            // `run` counts the erased rows.
+            extra.retain(|event| !self.is_erased(&event.row));
+            self.delete_extra(extra).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_extra(&self, mut extra: Vec<Event>) -> Result<(), BackupError> {
+        let request = self.request;
         extra.retain(|event| {
             !request.keeps_extra && (request.is_whole_cluster() || !is_versioned(&event.row))
         });
@@ -255,7 +315,7 @@ impl<'a> Reconciler<'a> {
             had_objects |= page
                 .iter()
                 .any(|event| event.row.record.record_type == RecordType::Object);
-            self.delete_extra(page).await?;
+            self.mark_or_delete(page).await?;
         }
         let mut pages = self.wanted_pages();
         while let Some(page) = pages.try_next().await? {
@@ -292,7 +352,7 @@ impl<'a> Reconciler<'a> {
                 })
                 .collect();
             stream::iter(fixes)
-                .buffer_unordered(UPLOADS_IN_FLIGHT)
+                .buffer_unordered(TASKS_PER_NODE)
                 .try_collect::<()>()
                 .await?;
         }
@@ -301,10 +361,11 @@ impl<'a> Reconciler<'a> {
 
     /// Reads the visible rows of the image. Values that have expired by now are omitted.
     pub(super) fn wanted_pages(&self) -> Pages<'static> {
-        let image = Arc::clone(&self.restore.image);
+        let image = Arc::clone(&self.image);
         let selector = self.source.clone();
         let now = self.restore.now();
-        pages(image.partitions, move |partition, from| {
+        let partitions: PartitionSet = image.slice.clone().map(PartitionId).collect();
+        pages(&partitions, move |partition, from| {
             let image = Arc::clone(&image);
             let request = LogRequest::Scan(selector.clone(), from);
             async move {
@@ -322,13 +383,36 @@ impl<'a> Reconciler<'a> {
         })
     }
 
+    /// Reads the live rows of the slice's keys. Any other row would appear to be extra.
     fn live_pages(&self, record_type: Option<RecordType>) -> Pages<'_> {
-        live_pages(
-            self.restore.backups,
+        let backups = self.restore.backups;
+        let source = &self.source.namespace;
+        let image = &self.image;
+        let mut partitions = PartitionSet::all(backups.identity.partitions);
+        if source.plain_name() == self.destination.plain_name() {
+            // The partitions of a key in the backup and in the cluster are low bits of the same hash.
+            let count = image.partitions.get().min(backups.identity.partitions.get());
+            let shared: PartitionSet = image.slice.clone().map(|id| PartitionId(id % count)).collect();
+            partitions = partitions
+                .iter()
+                .filter(|id| shared.contains(PartitionId(id.0 % count)))
+                .collect();
+        }
+        let pages = live_pages(
+            backups,
             &self.destination,
             &self.source.prefix,
             record_type,
-        )
+            &partitions,
+        );
+        let pages = pages.map_ok(move |mut page| {
+            page.retain(|event| {
+                let partition = partition_of(source, &event.row.record.key, image.partitions);
+                image.slice.contains(&partition.0)
+            });
+            page
+        });
+        pages.boxed()
     }
 
     fn is_erased(&self, row: &RowId) -> bool {
@@ -342,7 +426,7 @@ impl<'a> Reconciler<'a> {
     async fn compare(&self, live: Vec<Event>) -> Result<Comparison, BackupError> {
         let source = self.source.namespace.clone();
         let now = self.restore.now();
-        let comparing = self.restore.image.run(move |image| {
+        let comparing = self.image.run(move |image| {
             let mut comparison = Comparison::default();
             for mut event in live {
                 event.row.record.namespace = source.clone();
@@ -373,8 +457,7 @@ impl<'a> Reconciler<'a> {
                 &[],
             );
         }
-        self.restore
-            .image
+        self.image
             .run(move |image| Ok(image.store().write(&[marks], Durability::Deferred)?))
             .await
     }
@@ -389,7 +472,6 @@ impl<'a> Reconciler<'a> {
             )
         };
         let splitting = self
-            .restore
             .image
             .run(move |image| Ok(wanted.into_iter().partition(|event| is_changed(image, event))));
         let (changed, unchanged): (Vec<_>, Vec<_>) = splitting.await?;
@@ -405,7 +487,12 @@ impl<'a> Reconciler<'a> {
 
     async fn write_all(&self, events: Vec<Event>) -> Result<(), BackupError> {
         let (uploads, records): (Vec<_>, Vec<_>) = events.iter().partition(|event| has_chunks(event));
-        for (events, in_flight) in [(records, WRITES_IN_FLIGHT), (uploads, UPLOADS_IN_FLIGHT)] {
+        let concurrency = self
+            .restore
+            .backups
+            .delegator
+            .concurrency(TaskKind::RestoreObject);
+        for (events, in_flight) in [(records, WRITES_IN_FLIGHT), (uploads, concurrency)] {
             let writes: Vec<_> = events
                 .into_iter()
                 .map(|event| self.write_and_count(event))
@@ -475,129 +562,18 @@ impl<'a> Reconciler<'a> {
         let key = &event.row.record.key;
         if let Some(Value::Object(object)) = &event.value {
             // Caches compare modification times, so the time of a live object must not decrease.
-            let keeps_time = self.request.is_whole_cluster() || is_versioned(&event.row);
-            let writing = self.write_object(key, object, |version| {
-                if keeps_time {
-                    Operation::RestoreObject {
-                        id: object.id.clone(),
-                        hlc: object.written.hlc,
-                        version,
-                    }
-                } else {
-                    Operation::PutObject {
-                        version,
-                        keeps_versions: false,
-                    }
-                }
-            });
-            return Box::pin(writing).await;
+            let mode = if self.request.is_whole_cluster() || is_versioned(&event.row) {
+                VersionWrite::Original
+            } else {
+                VersionWrite::Overwrite
+            };
+            return Box::pin(self.writer().write_object(self.restore, key, object, mode)).await;
         }
         for writes in transactions(&self.destination, event) {
-            self.commit(writes).await?;
+            self.writer().commit(writes).await?;
         }
         self.progress.add_bytes(size_of_data(event));
         Ok(())
-    }
-
-    /// Returns the S3 notifications of a write. A restore into a new cluster sends none, because the
-    /// receivers have already processed its objects.
-    fn notifications(&self, write: &WriteRequest) -> Option<Vec<Notification>> {
-        let event =
-            EventType::for_operation(&write.operation).filter(|_| !self.request.is_whole_cluster())?;
-        let bucket = self.restore.live_bucket(&self.destination)?;
-        Some(Notification::matching(&bucket, &write.key, event, Cause::default))
-    }
-
-    async fn commit(&self, mut writes: Vec<WriteRequest>) -> Result<(), BackupError> {
-        if self.request.is_dry_run {
-            return Ok(());
-        }
-        for write in &mut writes {
-            write.notifications = self.notifications(write).unwrap_or_default();
-        }
-        let record = writes[0].record();
-        let transaction = Transaction {
-            writes,
-            idempotency: None,
-            bucket: None,
-        };
-        let result = self
-            .restore
-            .execute(&self.destination, Action::Write(transaction))
-            .await?;
-        let outcome = result.into_written()?.outcome.map(drop);
-        outcome.map_err(|error| BackupError::Rejected(format!("cannot write {record}: {}", error.rejection)))
-    }
-
-    async fn commit_one(&self, key: &Key, operation: Operation) -> Result<(), BackupError> {
-        self.commit(vec![WriteRequest::new(
-            self.destination.clone(),
-            key.clone(),
-            Precondition::None,
-            operation,
-        )])
-        .await
-    }
-
-    /// Uploads the data of an object version, reads it back, and commits the operation that refers to
-    /// it. A dry run only reads the data from the backup.
-    async fn write_object(
-        &self,
-        key: &Key,
-        object: &ObjectView,
-        operation: impl FnOnce(Arc<ObjectVersion>) -> Operation,
-    ) -> Result<(), BackupError> {
-        let Restore {
-            backups,
-            chunks,
-            progress,
-            ..
-        } = self.restore;
-        let mut version = effective_version(object);
-        if let ObjectBytes::Inline(_) = version.bytes {
-            return self.commit_one(key, operation(Arc::new(version))).await;
-        }
-        let ids = chunks.chunks_of(&object.version).await?;
-        let mut body = stream::iter(ids.ok_or_else(|| chunks.no_data())?)
-            .map(|id| chunks.read(id))
-            .buffered(READ_AHEAD_CHUNKS)
-            .boxed();
-        let on_data = |bytes: &[u8]| {
-            progress.advance(bytes.len() as u64);
-            progress.add_bytes(bytes.len() as u64);
-        };
-        if self.request.is_dry_run {
-            while let Some(bytes) = body.try_next().await? {
-                on_data(&bytes);
-            }
-            return Ok(());
-        }
-        let bucket = &self.destination;
-        let admission = backups.admitter.admit_unlimited()?;
-        let kind = UploadKind::Restore {
-            keeps_versions: object.id.as_str() != NULL_VERSION,
-        };
-        let to = UploadDestination {
-            bucket,
-            key,
-            writer: bucket.whole_tenant().and_then(|tenant| tenant.as_tenant()),
-            kind,
-        };
-        let stored = backups
-            .objects
-            .store(&to, Some(version.stored_size()), body, on_data, &admission)
-            .await
-            .map_err(|failure| match failure {
-                StoreFailure::Body(error) => error,
-                StoreFailure::Region(error) => error.into(),
-                StoreFailure::TooLarge => {
-                    BackupError::Rejected(format!("the object {bucket}/{key} exceeds the size limit"))
-                }
-            })?;
-        version.bytes = stored.bytes.clone();
-        // The upload may have been deduplicated against a corrupt chunk, which a retry replaces.
-        backups.objects.read_back(bucket, key, &version).await?;
-        self.commit_one(key, operation(Arc::new(version))).await
     }
 
     /// Makes the object that was current at the restore point current again. Later delete markers are
@@ -605,13 +581,12 @@ impl<'a> Reconciler<'a> {
     async fn restore_current_version(&self, key: &Key) -> Result<(), BackupError> {
         let record = RecordId::new(self.source.namespace.clone(), RecordType::Object, key.clone());
         let now = self.restore.now();
-        if self.restore.image.is_uncertain(&record) {
+        if self.image.is_uncertain(&record) {
             return Ok(());
         }
         let request = self.request;
         let counted = record.clone();
         let wanted = self
-            .restore
             .image
             .run(move |image| current_version(&reader_of(image, &record, now), &record))
             .await?;
@@ -629,27 +604,30 @@ impl<'a> Reconciler<'a> {
             else {
                 return Ok(());
             };
-            let put = |version| Operation::PutObject {
-                version,
-                keeps_versions: true,
-            };
+            let writer = self.writer();
             let is_deleted = live.version.is_delete_marker;
             match &wanted {
                 None if is_deleted || request.keeps_extra || self.keeps_live_rows() => return Ok(()),
                 None => {
-                    self.commit_one(key, put(Arc::new(ObjectVersion::delete_marker())))
-                        .await?;
+                    let marker = Operation::PutObject {
+                        version: Arc::new(ObjectVersion::delete_marker()),
+                        keeps_versions: true,
+                    };
+                    writer.commit_one(key, marker).await?;
                 }
                 Some(wanted) if self.stays_current(key, &live, wanted).await? => return Ok(()),
                 Some(_) if request.is_dry_run => {}
                 Some(_) if is_deleted => {
-                    self.commit_one(key, Operation::RemoveObjectVersion { id: live.id })
+                    writer
+                        .commit_one(key, Operation::RemoveObjectVersion { id: live.id })
                         .await?;
                     self.count(RowOutcome::Undeleted, &counted);
                     continue;
                 }
                 Some(wanted) => {
-                    let written = Box::pin(self.write_object(key, wanted, put)).await;
+                    let written =
+                        Box::pin(writer.write_object(self.restore, key, wanted, VersionWrite::NewVersion))
+                            .await;
                     return self.count_result(
                         RowOutcome::Written,
                         &counted.sub_row(wanted.id.clone()),

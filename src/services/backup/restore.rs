@@ -15,7 +15,6 @@ use atoll_core::model::ids::Namespace;
 use atoll_core::model::objects::bucket::Bucket;
 use atoll_core::model::request::Action;
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::Principal;
 use atoll_core::model::services::{ErasureScope, Event, Selector};
 use atoll_core::model::time::WallTime;
 use atoll_runtime::wait::wait_until;
@@ -30,20 +29,25 @@ use crate::backup::lost_objects::ObjectRepair;
 use crate::backup::manifest::Manifest;
 use crate::backup::outdated::check_current;
 use crate::backup::placement::{self, PlacementPlan};
-use crate::backup::reconcile::Reconciler;
+use crate::backup::reconcile::{Findings, Reconciler};
 use crate::backup::restore_point::{Cut, find_restore_point};
 use crate::backup::restore_request::{RestorePoint, RestoreRequest, RestoreScope};
 use crate::backup::service::BackupService;
 use crate::backup::settings::SettingsChanges;
+use crate::backup::slices::{ImageSource, Slice};
 use crate::backup::target::Target;
-use crate::jobs::JobProgressTracker;
+use crate::jobs::{JobId, JobProgressTracker};
 
 /// A running restore.
 pub(super) struct Restore<'a> {
     pub(super) backups: &'a BackupService,
     pub(super) request: &'a RestoreRequest,
     pub(super) progress: &'a JobProgressTracker,
+    pub(super) job: JobId,
+    /// The system records, and also the selected rows if there is only one slice.
     pub(super) image: Arc<Image>,
+    source: Box<ImageSource<'a>>,
+    slices: Vec<Slice>,
     pub(super) chunks: ChunkReader,
     /// The erasures since the restore point. Their keys are left unchanged.
     pub(super) erased: Vec<ErasureScope>,
@@ -76,7 +80,10 @@ impl<'a> Restore<'a> {
         if request.is_whole_cluster() && request.point == RestorePoint::Newest {
             Box::pin(check_current(backups, job, &manifest, progress)).await?;
         }
-        let restore = Box::pin(Self::prepare(backups, request, target, &manifest, &cut, progress)).await?;
+        let restore = Box::pin(Self::prepare(
+            backups, job.id, request, target, &manifest, &cut, progress,
+        ))
+        .await?;
         let state = &backups.namespaces.restore;
         // Clients may have written since an earlier attempt opened the cluster.
         if state.id() == job.id.0 && state.check_complete().is_ok() {
@@ -125,22 +132,32 @@ impl<'a> Restore<'a> {
         if self.request.is_whole_cluster() {
             self.report_omitted_records().await?;
         }
-        self.progress
-            .start("checking the live data", reconcilers.len() as u64);
+        let checks = reconcilers.len() * self.slices.len();
+        self.progress.start("checking the live data", checks as u64);
+        let mut findings = vec![Findings::default(); reconcilers.len()];
+        for slice in &self.slices {
+            let image = self.image_of(slice).await?;
+            for (reconciler, findings) in reconcilers.iter().zip(&mut findings) {
+                Box::pin(reconciler.with_image(&image).check(findings)).await?;
+            }
+        }
         let mut total = 0;
-        for reconciler in &reconcilers {
-            total += Box::pin(reconciler.check()).await?;
+        let mut replaced = 0;
+        for (reconciler, findings) in reconcilers.iter().zip(&findings) {
+            reconciler.check_replaced(findings)?;
+            total += findings.bytes;
+            replaced += findings.replaced;
         }
         let mut claimed = Vec::new();
-        for reconciler in reconcilers {
-            if Box::pin(placement::claim(&reconciler)).await? {
+        for (reconciler, findings) in reconcilers.into_iter().zip(&findings) {
+            if Box::pin(placement::claim(&reconciler, findings)).await? {
                 claimed.push(reconciler);
             }
         }
         let is_dry_run = self.request.is_dry_run;
         self.progress
             .start(if is_dry_run { "comparing" } else { "restoring" }, total);
-        match Box::pin(self.apply(job, &claimed, keys, &placements)).await {
+        match Box::pin(self.apply(job, &claimed, replaced, keys, &placements)).await {
             Err(error) if !error.is_transient() && !is_dry_run => Err(BackupError::Rejected(format!(
                 "the restore is incomplete, and repeating the command continues it: {error}"
             ))),
@@ -151,6 +168,7 @@ impl<'a> Restore<'a> {
     /// Reads the rows, settings and erasures that the restore needs. Changes nothing.
     async fn prepare(
         backups: &'a BackupService,
+        job: JobId,
         request: &'a RestoreRequest,
         target: &Target,
         manifest: &Manifest,
@@ -165,16 +183,14 @@ impl<'a> Restore<'a> {
                 ImageContents::Namespace(source.clone(), prefix.clone())
             }
         };
-        let image = Image::build(
-            target,
-            &cut.limit(manifest),
-            cut.at,
+        let source = Box::new(ImageSource {
+            target: target.clone(),
+            manifest: cut.limit(manifest),
+            at: cut.at,
             contents,
-            backups.scratch_space(),
-            progress,
-        )
-        .await?;
-        image.report_damage(progress);
+            scratch: backups.scratch_space(),
+        });
+        let (image, slices) = source.read_all(progress).await?;
         let settings = image.run(Image::settings).await?;
         let resolved = cut.at.min(manifest.header.timeline.newest().unwrap_or_default());
         let erased = image
@@ -185,7 +201,10 @@ impl<'a> Restore<'a> {
             backups,
             request,
             progress,
+            job,
             image,
+            source,
+            slices,
             chunks,
             erased,
             settings,
@@ -244,6 +263,7 @@ impl<'a> Restore<'a> {
         &self,
         job: &BackupJobRecord,
         reconcilers: &[Reconciler<'_>],
+        replaced: usize,
         keys: Vec<Event>,
         placements: &PlacementPlan,
     ) -> Result<(), BackupError> {
@@ -261,15 +281,17 @@ impl<'a> Restore<'a> {
             );
         }
         self.restore_kms_keys(reconcilers).await?;
+        let mut plans = Vec::new();
         for reconciler in reconcilers {
             let plan = self.settings_plan(reconciler, job);
             let SettingsChanges { mut before, after } = plan.changes();
             self.provide_handler(reconciler, &mut before).await?;
             self.configure(&reconciler.destination, before).await?;
-            if !reconciler.destination.is_whole_tenant() {
-                reconciler.run().await?;
-            }
-            self.configure(&reconciler.destination, after).await?;
+            plans.push((plan, after));
+        }
+        Box::pin(self.write_rows(reconcilers, replaced)).await?;
+        for (plan, after) in plans {
+            self.configure(plan.destination, after).await?;
             self.report_settings(&plan);
         }
         if !closes_cluster {
@@ -291,6 +313,40 @@ impl<'a> Restore<'a> {
             self.wait_for_replication().await?;
         }
         Ok(())
+    }
+
+    /// Writes one slice at a time. `replaced` is the number of live rows that differed in the check.
+    async fn write_rows(&self, reconcilers: &[Reconciler<'_>], replaced: usize) -> Result<(), BackupError> {
+        let mut reconcilers = reconcilers.to_vec();
+        reconcilers.retain(|reconciler| !reconciler.destination.is_whole_tenant());
+        // Under a quota, the writes of one slice can depend on the deletes of a later slice.
+        if self.is_sliced() && replaced > 0 && self.request.may_replace_rows() && !self.request.is_dry_run {
+            for slice in &self.slices {
+                let image = self.image_of(slice).await?;
+                for reconciler in &reconcilers {
+                    reconciler.with_image(&image).run_deletes().await?;
+                }
+            }
+        }
+        for slice in &self.slices {
+            let image = self.image_of(slice).await?;
+            for reconciler in &reconcilers {
+                reconciler.with_image(&image).run().await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_sliced(&self) -> bool {
+        self.slices.len() > 1
+    }
+
+    async fn image_of(&self, slice: &Slice) -> Result<Arc<Image>, BackupError> {
+        if self.is_sliced() {
+            self.source.reread(slice).await
+        } else {
+            Ok(Arc::clone(&self.image))
+        }
     }
 
     /// Waits until all other regions have the writes so far.
@@ -322,13 +378,6 @@ impl<'a> Restore<'a> {
         namespace: &Namespace,
         action: Action,
     ) -> Result<QueryResult, RequestError> {
-        // A full restore closes the cluster to every principal except `Store`. A live restore needs
-        // `Operator`, because requests from `Store` are never forwarded to a home region.
-        let principal = if self.request.is_whole_cluster() {
-            Principal::Store
-        } else {
-            Principal::Operator
-        };
-        execute(self.backups, principal, namespace, action).await
+        execute(self.backups, self.request.principal(), namespace, action).await
     }
 }

@@ -4,6 +4,7 @@ use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Namespace;
+use atoll_core::model::security::Principal;
 use atoll_core::model::time::WallTime;
 use serde::{Deserialize, Serialize};
 
@@ -140,6 +141,16 @@ impl RestoreRequest {
         let destinations = [self.destination(), other.destination()];
         let are_disjoint = matches!(destinations, [Some(one), Some(another)] if one != another);
         !self.is_dry_run && !other.is_dry_run && !are_disjoint
+    }
+
+    pub(super) fn principal(&self) -> Principal {
+        // A full restore closes the cluster to every principal except `Store`. A live restore needs
+        // `Operator`, because requests from `Store` are never forwarded to a home region.
+        if self.is_whole_cluster() {
+            Principal::Store
+        } else {
+            Principal::Operator
+        }
     }
 
     pub(super) fn is_whole_cluster(&self) -> bool {

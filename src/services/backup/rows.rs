@@ -4,9 +4,9 @@ use std::ops::ControlFlow;
 
 use atoll_core::format::keys::RowKey;
 use atoll_core::format::{LogPage, LogRequest, values};
-use atoll_core::model::ids::{Namespace, PartitionCount, PartitionId};
+use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::objects::object::{NULL_VERSION, ObjectBytes};
-use atoll_core::model::partitions::partition_of;
+use atoll_core::model::partitions::{PartitionSet, partition_of};
 use atoll_core::model::records::rows::ObjectSummary;
 use atoll_core::model::records::{RecordId, RecordType, RowId};
 use atoll_core::model::results::ObjectView;
@@ -32,13 +32,14 @@ pub(super) fn live_pages<'a>(
     namespace: &Namespace,
     prefix: &str,
     record_type: Option<RecordType>,
+    partitions: &PartitionSet,
 ) -> Pages<'a> {
     let selector = Selector {
         namespace: backups.namespaces.stored_name(namespace),
         prefix: prefix.to_owned(),
         record_type,
     };
-    pages(backups.identity.partitions, move |partition, from| {
+    pages(partitions, move |partition, from| {
         let request = LogRequest::Scan(selector.clone(), from);
         async move { Ok(backups.log.request(partition, request).await?) }
     })
@@ -59,21 +60,22 @@ pub(super) fn is_delete_marker(event: &Event) -> bool {
 
 /// Calls `read` with each partition and scan position in turn.
 pub(super) fn pages<'a, F>(
-    count: PartitionCount,
+    partitions: &PartitionSet,
     read: impl Fn(PartitionId, Bytes) -> F + Send + 'a,
 ) -> Pages<'a>
 where
     F: Future<Output = Result<LogPage, BackupError>> + Send + 'a,
 {
-    let pages = stream::try_unfold((0, Bytes::new()), move |(partition, from)| {
-        let reading = (partition < count.get()).then(|| read(PartitionId(partition), from));
+    let partitions: Vec<PartitionId> = partitions.iter().collect();
+    let pages = stream::try_unfold((0_usize, Bytes::new()), move |(index, from)| {
+        let reading = partitions.get(index).map(|partition| read(*partition, from));
         async move {
             let Some(reading) = reading else { return Ok(None) };
             let page = reading.await?;
             Ok(Some((
                 page.events,
                 page.next_key
-                    .map_or((partition + 1, Bytes::new()), |key| (partition, key)),
+                    .map_or((index + 1, Bytes::new()), |key| (index, key)),
             )))
         }
     });

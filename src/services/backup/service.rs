@@ -22,11 +22,13 @@ use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{BackupName, RegionId};
 use atoll_core::model::namespaces::location_name;
 use atoll_objects::Objects;
+use atoll_objects::delegation::Delegator;
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::{ClusterClock, Entropy};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::Database;
+use tokio::sync::Semaphore;
 
 use crate::access::KmsKeys;
 use crate::admin::PlacementAdmin;
@@ -43,7 +45,7 @@ use crate::backup::restore::Restore;
 use crate::backup::restore_request::RestoreScope;
 use crate::backup::sites::Sites;
 use crate::backup::target::Target;
-use crate::backup::verify::verify;
+use crate::backup::verify::verify_with;
 use crate::backup::worker::ArchiveWorker;
 use crate::cdc::RegionLog;
 use crate::jobs::{JobProgressTracker, LeaderWorker, OnLeader, is_region_leader};
@@ -87,6 +89,9 @@ pub struct BackupService {
     pub merge_handlers: Arc<MergeHandlers>,
     pub kms_keys: Arc<KmsKeys>,
     pub objects: Objects,
+    pub delegator: Arc<Delegator>,
+    /// Limits the objects that a restore transfers without delegating them.
+    pub(crate) transfers: Semaphore,
     pub(crate) fetcher: RowFetcher,
     pub conditions: Arc<Conditions>,
     pub sites: Arc<Sites>,
@@ -268,7 +273,11 @@ impl BackupService {
         target: &Target,
         progress: &JobProgressTracker,
     ) -> Result<String, BackupError> {
-        let result = verify(target, self.scratch_space(), progress).await;
+        // Only the writing region must share a directory. Elsewhere, each node may have its own copy.
+        let is_shared =
+            target.local_path("").is_none() || self.config(name)?.region == Some(self.identity.region);
+        let delegation = is_shared.then_some((self.delegator.as_ref(), name));
+        let result = verify_with(delegation, target, self.scratch_space(), progress).await;
         if let Err(BackupError::Damaged(problems)) = &result
             && let Ok(job) = Box::pin(self.submit(name, JobKind::Create { snapshot: true })).await
         {

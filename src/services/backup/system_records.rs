@@ -23,7 +23,7 @@ use futures_util::TryStreamExt as _;
 
 use crate::access::kms_keys::identity;
 use crate::backup::error::BackupError;
-use crate::backup::image::{END, Image, ImageContents, ScratchSpace};
+use crate::backup::image::{END, Image, ScratchSpace};
 use crate::backup::live_requests::RETRY_TIME;
 use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
@@ -60,11 +60,10 @@ pub async fn find_unusable_key(
     let manifest = Manifest::load(target).await?;
     let scratch = std::env::temp_dir();
     let progress = JobProgressTracker::default();
-    let image = Image::build(
+    let image = Image::build_system(
         target,
         &manifest,
         END,
-        ImageContents::Nothing,
         ScratchSpace::unlimited(&scratch),
         &progress,
     )

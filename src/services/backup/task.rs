@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use atoll_cluster::rpc::{Rpc, RpcResult};
-use atoll_core::format::{PeerRequest, codec};
+use atoll_cluster::rpc::RpcResult;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::BackupName;
 use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind};
-use bytes::Bytes;
+use atoll_objects::delegation::{Task, TaskKind};
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -60,24 +60,18 @@ pub enum BackupTaskOutcome {
     },
 }
 
-impl Rpc for BackupTask {
-    type Message = PeerRequest;
-    type Response = RpcResult<BackupTaskOutcome>;
+impl Task for BackupTask {
+    const KIND: TaskKind = TaskKind::WriteBackup;
+    type Context = BackupService;
+    type Output = BackupTaskOutcome;
 
-    fn into_message(self) -> PeerRequest {
-        PeerRequest::Backup(codec::encode(&self).into())
+    fn execute(self, backups: &BackupService) -> BoxFuture<'_, RpcResult<BackupTaskOutcome>> {
+        Box::pin(async move { Self::run(backups, self).await.map_err(RequestError::from) })
     }
 }
 
 impl BackupTask {
-    /// Executes an encoded task, and returns the encoded response.
-    pub async fn serve(backups: &BackupService, encoded: &[u8]) -> Bytes {
-        let outcome = Box::pin(Self::execute(backups, encoded)).await;
-        Self::respond(&outcome.map_err(RequestError::from))
-    }
-
-    async fn execute(backups: &BackupService, encoded: &[u8]) -> Result<BackupTaskOutcome, BackupError> {
-        let task: Self = codec::decode("a backup task", encoded)?;
+    async fn run(backups: &BackupService, task: Self) -> Result<BackupTaskOutcome, BackupError> {
         let name = task.backup;
         let config = backups.config(name)?;
         if config.region != Some(backups.identity.region) {

@@ -1,7 +1,14 @@
 //! Reads a whole backup, checks it against the Merkle roots in its manifest, and replays its log.
 
+use atoll_cluster::rpc::RpcResult;
 use atoll_core::model::RequestError;
+use atoll_core::model::ids::BackupName;
 use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
+use atoll_objects::delegation::{Delegator, TASKS_PER_NODE, Task, TaskKind};
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 
 use crate::backup::batch::{
     self, BatchReader, Blob, ChunkHash, FileHashes, INDEX, directory_root, pack_name,
@@ -11,6 +18,8 @@ use crate::backup::chunks::hashes_of;
 use crate::backup::error::BackupError;
 use crate::backup::image::{Image, ScratchSpace};
 use crate::backup::manifest::Manifest;
+use crate::backup::repair::intact;
+use crate::backup::service::BackupService;
 use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
@@ -42,11 +51,80 @@ impl MissingChunks {
     }
 }
 
+/// A request to check one batch against its Merkle root.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VerifyBatch {
+    backup: BackupName,
+    /// The sender's target. An intact copy at another location proves nothing.
+    location: String,
+    batch: BackupBatch,
+}
+
+impl Task for VerifyBatch {
+    const KIND: TaskKind = TaskKind::VerifyBatch;
+    type Context = BackupService;
+    /// Whether the batch is intact.
+    type Output = bool;
+
+    fn execute(self, backups: &BackupService) -> BoxFuture<'_, RpcResult<bool>> {
+        Box::pin(async move {
+            let target = Target::open(&backups.io, &backups.config(self.backup)?.target).await?;
+            if target.location.to_string() != self.location {
+                let detail = "the backup has another target: use the same regions.toml on all nodes";
+                return Err(RequestError::Conflict(detail.to_owned()));
+            }
+            let reader = BatchReader::new(&target, self.batch.id);
+            let verified = verify_batch(&reader, &self.batch, &JobProgressTracker::default()).await;
+            Ok(intact(verified)?.is_some())
+        })
+    }
+}
+
+/// Like [`verify_batch`], but reads only the index if another node confirms the batch as intact.
+async fn verify_on_any_node(
+    delegation: Option<(&Delegator, BackupName)>,
+    local: &Semaphore,
+    reader: BatchReader,
+    batch: BackupBatch,
+    progress: &JobProgressTracker,
+) -> Result<Vec<Blob>, BackupError> {
+    if let Some((delegator, backup)) = delegation
+        && let Some(node) = delegator.assign(VerifyBatch::KIND, batch.bytes)
+    {
+        let location = reader.target.location.to_string();
+        if node
+            .run(VerifyBatch {
+                backup,
+                location,
+                batch,
+            })
+            .await
+            == Some(true)
+        {
+            progress.advance(batch.bytes);
+            progress.add_bytes(batch.bytes);
+            return reader.index().await;
+        }
+    }
+    let _permit = local.acquire().await;
+    verify_batch(&reader, &batch, progress).await
+}
+
 /// Verifies a backup and returns a summary.
 ///
 /// # Errors
 /// Names the files that are missing or corrupt.
 pub async fn verify(
+    target: &Target,
+    scratch: ScratchSpace<'_>,
+    progress: &JobProgressTracker,
+) -> Result<String, BackupError> {
+    verify_with(None, target, scratch, progress).await
+}
+
+/// Like [`verify`], but can divide the batches of the named backup among the region's nodes.
+pub(super) async fn verify_with(
+    delegation: Option<(&Delegator, BackupName)>,
     target: &Target,
     scratch: ScratchSpace<'_>,
     progress: &JobProgressTracker,
@@ -58,9 +136,23 @@ pub async fn verify(
         is_stored: ChunkMap::new(&target.io, scratch),
         count: 0,
     };
+    let local = &Semaphore::new(TASKS_PER_NODE);
+    let concurrency = delegation.map_or(1, |(delegator, _)| delegator.concurrency(VerifyBatch::KIND));
+    let mut results = stream::iter(manifest.batches.clone())
+        .map(move |batch| {
+            verify_on_any_node(
+                delegation,
+                local,
+                BatchReader::new(target, batch.id),
+                batch,
+                progress,
+            )
+        })
+        .buffered(concurrency)
+        .boxed();
     for batch in &manifest.batches {
         let reader = BatchReader::new(target, batch.id);
-        match verify_batch(&reader, batch, progress).await {
+        match results.next().await.expect("each batch has a result") {
             Ok(index) if batch.kind == BatchKind::Chunks => chunks.add_stored(hashes_of(&index)).await?,
             Ok(_) => match reader.references().await {
                 Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),

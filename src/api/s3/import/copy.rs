@@ -10,6 +10,7 @@ use atoll_core::model::objects::lock::{DAY, Lock};
 use atoll_core::model::objects::object::{NULL_VERSION, ObjectVersion};
 use atoll_core::model::objects::sse::{self, Encryption};
 use atoll_core::model::records::rows::ObjectSummary;
+use atoll_objects::delegation::TaskKind;
 use atoll_objects::{StoreFailure, Stored, UploadDestination, UploadKind};
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::Clock as _;
@@ -20,6 +21,7 @@ use crate::s3::import::history::{History, Pending};
 use crate::s3::import::importer::{ImportError, Importer};
 use crate::s3::import::scan::history_of;
 use crate::s3::import::source::{SourceAttributes, SourceError, SourceVersion};
+use crate::s3::import::task::ImportVersion;
 use crate::s3::objects::encryption::Protection;
 
 /// One version of a key, and the counts of the changes to it.
@@ -64,11 +66,7 @@ impl<'a> VersionCopy<'a> {
             if self.is_erased(&pending.version).await? || !self.apply(put).await? {
                 return Err(ImportError::Outdated);
             }
-            // An erasure that started just before the write does not cover the write.
-            if self.is_erased(&pending.version).await? {
-                self.apply(ImportChange::Prune { hlc }).await?;
-                return Err(ImportError::Outdated);
-            }
+            self.undo_if_erased(pending).await?;
             self.counts.copied += 1;
             self.counts.copied_bytes += self.summary.size;
             self.counts.unverified += u64::from(!transferred.has_matching_digest);
@@ -77,6 +75,35 @@ impl<'a> VersionCopy<'a> {
             counters.imported_bytes.add(self.summary.size);
             Ok(())
         })
+    }
+
+    /// Returns the counts of the changes if another node has copied the version.
+    pub(super) async fn delegate(&self, pending: &Pending) -> Result<Option<ImportCounts>, ImportError> {
+        let delegator = &self.importer.api.imports.delegator;
+        let Some(node) = delegator.assign(TaskKind::ImportVersion, self.summary.size) else {
+            return Ok(None);
+        };
+        let task = ImportVersion {
+            bucket: self.importer.bucket.clone(),
+            run_id: self.importer.import.run_id,
+            key: self.key.clone(),
+            summary: self.summary.clone(),
+            pending: pending.clone(),
+        };
+        let counts = node.run(task).await.flatten();
+        // The other node may have failed after its write, or may not have applied a new erasure yet.
+        self.undo_if_erased(pending).await?;
+        Ok(counts)
+    }
+
+    /// Deletes an erased version. An erasure that started just before a write does not cover the write.
+    async fn undo_if_erased(&self, pending: &Pending) -> Result<(), ImportError> {
+        if self.is_erased(&pending.version).await? {
+            let hlc = self.summary.version.hlc;
+            self.apply(ImportChange::Prune { hlc }).await?;
+            return Err(ImportError::Outdated);
+        }
+        Ok(())
     }
 
     /// Copies the tags and the lock if they have changed in the source.

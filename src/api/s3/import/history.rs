@@ -8,6 +8,7 @@ use atoll_core::model::objects::object::{NULL_VERSION, null_version};
 use atoll_core::model::records::Version;
 use atoll_core::model::records::rows::ObjectSummary;
 use atoll_core::model::time::Hlc;
+use serde::{Deserialize, Serialize};
 
 use crate::s3::import::source::{SourceError, SourceVersion};
 
@@ -21,7 +22,7 @@ pub(super) enum Presence {
 }
 
 /// A version that exists only in the source.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Pending {
     pub(super) version: SourceVersion,
     pub(super) is_current: bool,

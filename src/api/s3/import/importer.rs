@@ -21,6 +21,7 @@ use atoll_core::model::results::{ObjectView, QueryResult};
 use atoll_core::model::security::Principal;
 use atoll_core::model::services::ErasureJob;
 use atoll_core::model::time::WallTime;
+use atoll_objects::delegation::Delegator;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::telemetry::NodeCounters;
@@ -64,6 +65,7 @@ impl From<ImportError> for RequestError {
 /// The components and caches that the imports of one engine share.
 pub(crate) struct ImportContext {
     pub(crate) connector: SourceConnector,
+    pub(crate) delegator: Arc<Delegator>,
     pub(crate) iam: Arc<IamRecords>,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) partitions: Arc<PartitionTable>,

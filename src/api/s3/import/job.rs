@@ -11,6 +11,7 @@ use atoll_core::model::ids::Namespace;
 use atoll_core::model::objects::bucket::IMPORTED;
 use atoll_core::model::objects::import::BucketImport;
 use atoll_core::model::{RequestError, limits};
+use atoll_objects::delegation::TaskKind;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::wait::{RetryPolicy, wait_until};
 use atoll_services::jobs::{JobState, LeaderWorker, OnLeader};
@@ -227,7 +228,9 @@ impl Run {
         };
         let _permit = self.buckets.acquire().await;
         let level = Some(Consistency::LocalQuorum);
+        let concurrency = self.api.imports.delegator.concurrency(TaskKind::ImportVersion);
         let pass = Arc::new(Pass {
+            keys: Semaphore::new(concurrency.max(TRANSFER_PERMITS)),
             importer: Importer::open(&self.api, &self.bucket, self.import.clone(), level)?,
             progress: Arc::clone(&self.progress),
             transfers: Arc::clone(&self.transfers),

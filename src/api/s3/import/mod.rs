@@ -7,7 +7,7 @@
 //! - `source`, `client`: the port for the source, and its S3 implementation.
 //! - `importer`: credentials, erasures and requests to the cluster.
 //! - `scan`, `history`: the merge.
-//! - `download`, `copy`: the transfer and verification of one version.
+//! - `download`, `copy`: the transfer and verification of one version. `task` runs them on another node.
 //! - `read_through`, `listing`: client requests.
 //! - `admin`, `job`, `pass`, `progress`: the operator's commands and the resumable job.
 
@@ -24,6 +24,7 @@ mod progress;
 mod read_through;
 mod scan;
 mod source;
+mod task;
 
 pub(crate) use admin::ImportAdmin;
 pub(super) use admin::is_loop_probe;
@@ -36,3 +37,4 @@ pub use source::{
     Source, SourceAttributes, SourceBody, SourceConnector, SourceError, SourceFuture, SourceListing,
     SourceMarker, SourcePage, SourceVersion,
 };
+pub use task::ImportVersion;

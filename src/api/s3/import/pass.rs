@@ -34,6 +34,9 @@ const RETRY: RetryPolicy = RetryPolicy::exponential(Duration::from_millis(50), D
 pub(super) struct Pass {
     pub(super) importer: Importer,
     pub(super) progress: Arc<Mutex<ImportProgress>>,
+    /// Limits the keys in flight on all nodes.
+    pub(super) keys: Semaphore,
+    /// Limits the transfers on this node.
     pub(super) transfers: Arc<Semaphore>,
     pub(super) phase: ImportPhase,
 }
@@ -78,14 +81,7 @@ impl Pass {
         mut history: History,
     ) -> BoxFuture<'static, Result<KeyOutcome, ImportError>> {
         Box::pin(async move {
-            let is_large = history.entries.iter().any(|entry| {
-                matches!(entry.presence, Presence::Pending(_))
-                    && entry.summary.size > limits::CHUNK_BYTES_MAX as u64
-            });
-            let _permits = self
-                .transfers
-                .acquire_many(if is_large { LARGE_TRANSFER_PERMITS } else { 1 })
-                .await;
+            let _permit = self.keys.acquire().await;
             let mut retrier = RETRY.start();
             let mut attempt = 1;
             loop {
@@ -149,10 +145,17 @@ impl Pass {
         let refreshes = importer.import.run > 1 && self.phase == ImportPhase::Copying;
         match &entry.presence {
             Presence::Pending(pending) => {
+                if let Some(counts) = Box::pin(copy.delegate(pending)).await? {
+                    return Ok(counts);
+                }
+                let is_large = entry.summary.size > limits::CHUNK_BYTES_MAX as u64;
+                let permits = if is_large { LARGE_TRANSFER_PERMITS } else { 1 };
+                let _permits = self.transfers.acquire_many(permits).await;
                 let admission = importer.api.admitter.admit_unlimited()?;
                 copy.copy(pending, &admission).await?;
             }
             Presence::Copied(version) if refreshes && !version.is_delete_marker => {
+                let _permit = self.transfers.acquire().await;
                 copy.refresh(version).await?;
             }
             _ => counts.extra = entry.is_extra().into(),

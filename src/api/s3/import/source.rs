@@ -10,6 +10,7 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use serde::{Deserialize, Serialize};
 
 /// Header that marks the listings of an import. A bucket that has a source itself rejects them, which
 /// ends the loop if the source's DNS name is moved to this cluster.
@@ -36,7 +37,7 @@ pub type SourceFuture<'a, T> = BoxFuture<'a, Result<T, SourceError>>;
 pub type SourceBody = BoxStream<'static, Result<Bytes, SourceError>>;
 
 /// An object version or delete marker in a listing.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceVersion {
     pub key: String,
     /// The version ID, which is `null` in an unversioned bucket.

@@ -33,8 +33,11 @@ const TASK_BYTES_MIN: u64 = 128 << 10;
 const BASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Transfer rate below which a task times out.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// Time for which a node receives no tasks of a kind after a failure, which may have been a timeout.
-const EXCLUSION: Duration = Duration::from_secs(600);
+/// Time for which a node receives no tasks of a kind after its first failure, often a restart.
+const EXCLUSION_MIN: Duration = Duration::from_secs(30);
+/// Limit for the exclusion of a node that keeps failing. Each attempt can cost a timeout.
+const EXCLUSION_MAX: Duration = Duration::from_secs(3600);
+const EXCLUSION_GROWTH: u32 = 4;
 
 /// Selects the handler of a task. The variant order is part of the wire format, so only append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -85,13 +88,18 @@ impl<T: Task> Rpc for TaskCall<T> {
     }
 }
 
+struct Exclusion {
+    until: Instant,
+    duration: Duration,
+}
+
 /// Assigns tasks to the region's other nodes, from feature level 3.
 pub struct Delegator {
     /// `None` in a single-node region.
     router: Option<Arc<Router>>,
     peers: Arc<PeerRegions>,
     permits: Mutex<BTreeMap<(NodeId, TaskKind), Arc<Semaphore>>>,
-    failed_at: Mutex<BTreeMap<(NodeId, TaskKind), Instant>>,
+    exclusions: Mutex<BTreeMap<(NodeId, TaskKind), Exclusion>>,
 }
 
 impl Delegator {
@@ -100,7 +108,7 @@ impl Delegator {
             router,
             peers,
             permits: Mutex::default(),
-            failed_at: Mutex::default(),
+            exclusions: Mutex::default(),
         }
     }
 
@@ -110,9 +118,14 @@ impl Delegator {
             Some(router) if self.peers.levels.active() >= FeatureLevel::V3 => router.reachable_peers(),
             _ => Vec::new(),
         };
-        let mut failed_at = self.failed_at.lock();
-        failed_at.retain(|_, at| at.elapsed() < EXCLUSION);
-        nodes.retain(|node| !failed_at.contains_key(&(*node, kind)));
+        let now = Instant::now();
+        let mut exclusions = self.exclusions.lock();
+        exclusions.retain(|_, last| now < last.until + EXCLUSION_MAX);
+        nodes.retain(|node| {
+            exclusions
+                .get(&(*node, kind))
+                .is_none_or(|last| last.until <= now)
+        });
         nodes
     }
 
@@ -159,10 +172,18 @@ impl Delegator {
         Box::pin(async move { router.call(node, CallKind::AnyReplica, call, timeout).await? })
     }
 
-    /// Temporarily excludes a node whose task has failed.
+    /// Excludes a node whose task has failed, with exponential backoff.
     pub fn on_failure(&self, node: NodeId, kind: TaskKind, error: &dyn Display) {
         tracing::warn!(?kind, %node, %error, "a delegated task failed; continuing without its node");
-        self.failed_at.lock().insert((node, kind), Instant::now());
+        let now = Instant::now();
+        let mut exclusions = self.exclusions.lock();
+        let duration = match exclusions.get(&(node, kind)) {
+            Some(last) if now < last.until => last.duration,
+            Some(last) => EXCLUSION_MAX.min(last.duration * EXCLUSION_GROWTH),
+            None => EXCLUSION_MIN,
+        };
+        let until = now + duration;
+        exclusions.insert((node, kind), Exclusion { until, duration });
     }
 }
 

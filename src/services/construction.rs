@@ -28,7 +28,7 @@ use crate::admin::{
     ConfigProvider, DepartureSurvey, Departures, EncryptionAdmin, Inspector, Inventory, NodeAdmin,
     PlacementAdmin, RegionAdmin, ReplicationAdmin,
 };
-use crate::backup::{BackupIo, BackupService, CloneDetector, ColdClaim, Jobs};
+use crate::backup::{BackupIo, BackupService, BackupSessions, CloneDetector, ColdClaim, Jobs};
 use crate::cdc::RegionLog;
 use crate::cdc::feed::Feeds;
 use crate::cdc::sink::{SinkConnector, SinkService};
@@ -280,6 +280,7 @@ fn backup_service(
     let log = region_log(cluster, node, coordinator);
     let iam = Arc::clone(&coordinator.iam);
     BackupService {
+        sessions: BackupSessions::default(),
         delegator: Arc::new(Delegator::new(log.router.clone(), Arc::clone(&node.peers))),
         transfers: Semaphore::new(TASKS_PER_NODE),
         identity: node.identity,

@@ -18,6 +18,7 @@ use super::{
 use crate::evidence::Moment;
 use crate::swarm::workloads::placements;
 use crate::swarm::{Activity, Call, Container, Context, Feature, Kind, Level, Property};
+use crate::world::external::ChangeKind;
 use crate::world::{World, time};
 
 const WRITE_PAUSE: Duration = Duration::from_millis(600);
@@ -283,6 +284,28 @@ impl Routine {
     }
 }
 
+/// Records whether a node has sealed a batch between two commits of another node.
+async fn record_delegation(context: &Context, backup: Backup) {
+    let prefix = format!("{}/{}/", super::TARGET_BUCKET, backup.name);
+    let mut changes = context.world(|world| world.external().changes()).await;
+    changes.retain(|change| matches!(change.kind, ChangeKind::Write) && change.path.starts_with(&prefix));
+    let mut last_writer = None;
+    let mut has_foreign_batch = false;
+    for change in &changes {
+        let is_writer = last_writer == Some(&change.sender);
+        if change.path.ends_with("/manifest") {
+            if is_writer && has_foreign_batch {
+                context.reached("backup batch written by another node");
+                return;
+            }
+            last_writer = Some(&change.sender);
+            has_foreign_batch = false;
+        } else if change.path.ends_with("/index") && !is_writer {
+            has_foreign_batch = true;
+        }
+    }
+}
+
 fn earlier(moment: Moment, margin: Duration) -> Moment {
     Moment::after(moment.elapsed().saturating_sub(margin))
 }
@@ -338,6 +361,7 @@ impl Activity for Routine {
 
     async fn check(&self, context: &Context) -> Result<(), String> {
         let converged_at = context.now();
+        record_delegation(context, self.backup).await;
         if has_damage(context.plan()) {
             self.wait_for_verification(context).await?;
         }

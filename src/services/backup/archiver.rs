@@ -8,41 +8,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::FetchRowsError;
 use atoll_core::config::{BackupConfig, BackupLocation};
 use atoll_core::format::consumer::ConsumerId;
-use atoll_core::format::snapshot::SnapshotId;
 use atoll_core::format::{LogFilter, LogRequest};
 use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
 use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::repair::RowSelection;
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
-use atoll_core::model::services::backup::{BatchId, BatchKind, Timeline, bases_at};
+use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind, Timeline, bases_at};
 use atoll_core::model::services::{Checkpoint, Cursor, Position};
 use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::Clock as _;
-use atoll_storage::partition::{IncomingRows, PartitionSlot, SnapshotSource};
 use tokio::time::Instant;
 
-use crate::backup::batch::BatchWriter;
-use crate::backup::chunks::StoredChunks;
+use crate::backup::chunk_index::ChunkIndex;
 use crate::backup::claim::Claim;
-use crate::backup::copying::{LogCopy, SnapshotCopy};
+use crate::backup::copying::LogCopy;
 use crate::backup::delegation::Delegates;
 use crate::backup::error::BackupError;
-use crate::backup::image::{END, SnapshotParser};
+use crate::backup::image::END;
 use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
 use crate::backup::repair::{start_verification, verify_interval_min};
 use crate::backup::service::BackupService;
+use crate::backup::snapshots;
+use crate::backup::storing::{ChunkCopy, StoredReferences};
 use crate::backup::target::Target;
+use crate::backup::task::unexpected_outcome;
 use crate::cdc::RegionLog;
 use crate::cdc::region_log::RegionLogEnds;
 use crate::jobs::JobProgressTracker;
 
 /// Number of missing chunks that are retried per round. Each attempt can end in a timeout.
 const RETRIES_PER_ROUND: usize = 64;
+/// Time for which loading the chunk index may delay a round.
+const LOAD_SLICE: Duration = Duration::from_secs(10);
 
 /// The partitions of which a round takes new snapshots.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub(super) struct Archiver {
     log: Arc<RegionLog>,
     config: BackupConfig,
     pub(super) writer: ManifestWriter,
-    pub(super) chunks: StoredChunks,
+    pub(super) index: ChunkIndex,
     pub(super) delegates: Delegates,
     /// Whether the stored consumer is behind the manifest.
     is_consumer_stale: bool,
@@ -143,7 +143,6 @@ impl Archiver {
         }
         manifest.state.generation = generation;
         manifest.state.writer = backups.entropy.next_u64() as u32;
-        let chunks = StoredChunks::load(&target, &mut manifest, backups.scratch_space()).await?;
         // The previous writer may have failed because the target is full.
         target.remove(RESERVE).await?;
         let mut writer = ManifestWriter {
@@ -160,16 +159,36 @@ impl Archiver {
             levels: Arc::clone(&log.peers.levels),
         };
         writer.commit_and_delete_released().await?;
-        Ok(Self {
+        let mut archiver = Self {
             backups: Arc::clone(backups),
             log: Arc::clone(log),
             config: config.clone(),
             writer,
-            chunks,
-            delegates: Delegates::new(config.name, log),
+            index: ChunkIndex::new(config.name),
+            delegates: Delegates::new(config.name, backups),
             is_consumer_stale: true,
             round_started_at: Instant::now(),
-        })
+        };
+        // Finds damaged index files before the first round. That round reports a persistent error.
+        let _ = archiver.load_index(LOAD_SLICE).await;
+        Ok(archiver)
+    }
+
+    /// Replaces the lost shares of the chunk index, and loads the index for about `duration`.
+    pub(super) async fn load_index(&mut self, duration: Duration) -> Result<(), BackupError> {
+        Box::pin(self.index.load(&mut self.writer, &self.delegates, duration)).await
+    }
+
+    /// Archives the log at least once, and until the chunk index is complete.
+    async fn archive_and_load_index(&mut self, progress: &JobProgressTracker) -> Result<(), BackupError> {
+        loop {
+            // A full disk fails the load, and deleted objects free no space until they are archived.
+            let loaded = self.load_index(LOAD_SLICE).await;
+            self.archive_log(progress).await?;
+            if loaded.is_err() || self.index.is_complete() {
+                return loaded;
+            }
+        }
     }
 
     async fn first_manifest(backups: &BackupService, config: &BackupConfig) -> Result<Manifest, BackupError> {
@@ -218,7 +237,7 @@ impl Archiver {
         if self.config.is_verify_interval_set {
             return self.config.verify_interval;
         }
-        let readers = self.delegates.available().len().max(1) as u64;
+        let readers = self.delegates.members().len() as u64;
         let share_bytes = self.writer.manifest.size_bytes() / readers;
         verify_interval_min(share_bytes, self.config.retention).max(self.config.verify_interval)
     }
@@ -231,7 +250,7 @@ impl Archiver {
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         self.writer.reserve_space().await?;
-        self.archive_log(progress).await?;
+        self.archive_and_load_index(progress).await?;
         let mut due = self.writer.header().needs_snapshot.clone();
         let mut archived_at = Instant::now();
         due.extend(
@@ -251,16 +270,21 @@ impl Archiver {
         let needs_verification = snapshots == Snapshots::Due
             && due.contains(&SYSTEM_PARTITION)
             && self.verify_interval() <= self.config.snapshot_interval;
-        while let Some(partition) = due.pop_first() {
+        while !due.is_empty() {
+            let assigned = snapshots::assign(self, &due);
             if snapshots == Snapshots::All {
                 // The snapshot records the missing chunks again, except for those of deleted objects.
                 let missing = &mut self.writer.header_mut().missing_chunks;
-                missing.retain(|(chunk, _)| chunk.partition != partition);
+                missing.retain(|(chunk, _)| assigned.values().all(|partition| *partition != chunk.partition));
             }
-            self.snapshot(partition, progress).await?;
-            progress.advance(1);
-            if due.is_empty() || archived_at.elapsed() >= self.config.interval {
-                self.archive_log(progress).await?;
+            let count = assigned.len();
+            let finished = Box::pin(snapshots::take(self, assigned, progress)).await?;
+            due.retain(|partition| !finished.contains(partition));
+            progress.advance(finished.len() as u64);
+            // A snapshot with an incomplete index would copy stored chunks again.
+            let has_failure = finished.len() < count || !self.index.is_complete();
+            if has_failure || due.is_empty() || archived_at.elapsed() >= self.config.interval {
+                self.archive_and_load_index(progress).await?;
                 archived_at = Instant::now();
             }
         }
@@ -405,8 +429,12 @@ impl Archiver {
         round: Option<(WallTime, &RegionLogEnds)>,
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
-        self.store_chunks(&mut batch, references, progress).await?;
+        let stored = self.store_chunks(references, progress).await?;
+        batch.add_references(&stored.hashes).await?;
         let header = self.writer.header_mut();
+        header
+            .missing_chunks
+            .retain(|(chunk, _)| !stored.recovered_lists.contains(chunk));
         header.cursor.position.clone_from(position);
         if let Some((started_at, frontier)) = round.filter(|_| header.needs_snapshot.is_empty()) {
             self.add_restore_point(started_at, frontier);
@@ -444,45 +472,30 @@ impl Archiver {
         state.last_round = Some(round);
     }
 
-    async fn store_chunks(
+    /// Commits the chunks that are not stored yet, and returns the hashes of all referenced chunks.
+    pub(super) async fn store_chunks(
         &mut self,
-        batch: &mut BatchWriter,
         references: Vec<Reference>,
         progress: &JobProgressTracker,
-    ) -> Result<(), BackupError> {
-        let storing = self.chunks.store(
-            &mut self.writer,
-            &self.backups,
-            &mut self.delegates,
-            references,
-            progress,
-        );
-        let hashes = Box::pin(storing).await?;
-        batch.add_references(&hashes).await
+    ) -> Result<StoredReferences, BackupError> {
+        if references.is_empty() {
+            return Ok(StoredReferences::default());
+        }
+        Box::pin(ChunkCopy::new(self, progress).run(references)).await
     }
 
-    async fn snapshot(
+    /// Adds a sealed snapshot with the version vector `vector` to the manifest, without committing.
+    pub(super) fn add_snapshot(
         &mut self,
-        partition: PartitionId,
-        progress: &JobProgressTracker,
+        mut batch: BackupBatch,
+        vector: &VersionVector,
     ) -> Result<(), BackupError> {
-        let mut copy = SnapshotCopy {
-            batch: self.writer.start_batch(),
-            parser: SnapshotParser::new(partition),
-            references: Vec::new(),
-            progress,
+        let BatchKind::Snapshot {
+            partition, through, ..
+        } = batch.kind
+        else {
+            return Err(unexpected_outcome());
         };
-        match self.log.usable_replica(partition) {
-            Some(generation) => self.read_local(&mut copy, generation).await?,
-            None => self.read_remote(&mut copy).await?,
-        }
-        let SnapshotCopy {
-            mut batch,
-            parser: SnapshotParser { state, .. },
-            references,
-            ..
-        } = copy;
-        self.store_chunks(&mut batch, references, progress).await?;
         let batches = &self.writer.manifest.batches;
         let previous_through = match bases_at(batches, END)
             .get(&partition)
@@ -493,7 +506,7 @@ impl Archiver {
         };
         let header = self.writer.header_mut();
         // Snapshots of a partition are ordered, even if the partition was rolled back.
-        let mut through = state.last_hlc.max(previous_through);
+        let mut through = through.max(previous_through);
         let position: &mut VersionVector = &mut header.cursor.position[usize::from(partition.0)];
         let follows_gap = header.needs_snapshot.remove(&partition);
         if follows_gap {
@@ -505,77 +518,17 @@ impl Archiver {
                     .map_or(Hlc::ZERO, |newest| newest.plus(1)),
             );
             header.timeline.interrupt(through);
-            position.clone_from(&state.vector);
+            position.clone_from(vector);
         }
         // After a rollback, the snapshot can be missing archived changes that return later.
-        position.intersect(&state.vector);
+        position.intersect(vector);
         self.is_consumer_stale |= follows_gap;
-        self.writer
-            .commit_batch(
-                batch
-                    .finish(BatchKind::Snapshot {
-                        partition,
-                        through,
-                        follows_gap,
-                    })
-                    .await?,
-            )
-            .await
-    }
-
-    async fn read_local(&self, copy: &mut SnapshotCopy<'_>, generation: u64) -> Result<(), BackupError> {
-        let log = &self.log;
-        let partition = copy.parser.state.partition;
-        let id = SnapshotId(0);
-        log.replicas
-            .catch_up_with_region(PartitionScope::Partition(partition))
-            .await?;
-        let source = log
-            .database
-            .run(move |store| SnapshotSource::open_if_stable(store, partition, id))
-            .await??;
-        let source = source
-            .filter(|_| log.usable_replica(partition) == Some(generation))
-            .ok_or_else(|| RequestError::unavailable(format!("partition {partition} is being replaced")))?;
-        // The validator checks the rows against their digest, so corruption is not backed up.
-        let validator = IncomingRows::new(
-            PartitionSlot {
-                partition,
-                count: log.identity.partitions,
-            },
-            id,
-            None,
-        );
-        let mut reader = Box::new((source.for_remote_region(RowSelection::default()), validator));
-        for number in 0.. {
-            let reading = log.database.blocking.run_background(move || {
-                let (source, validator) = &mut *reader;
-                let chunk = source.chunk(number)?;
-                validator.receive(&chunk.bytes).map_err(FetchRowsError::from)?;
-                Ok::<_, BackupError>((reader, chunk))
-            });
-            let chunk;
-            (reader, chunk) = reading.await??;
-            if chunk.is_last {
-                break;
-            }
-            copy.add(&chunk.bytes).await?;
-        }
-        Ok(())
-    }
-
-    async fn read_remote(&self, copy: &mut SnapshotCopy<'_>) -> Result<(), BackupError> {
-        let partition = copy.parser.state.partition;
-        let not_held = || RequestError::NotHeld(Box::new([partition].into_iter().collect()));
-        let raft = self.backups.raft.as_ref().ok_or_else(not_held)?;
-        let connection = raft
-            .client
-            .connection(raft.router.leader_of(partition).await?)
-            .map_err(|_| not_held())?;
-        let mut rows = self.backups.fetcher.request_all(&connection, partition).await?;
-        while let Some(chunk) = rows.next().await? {
-            copy.add(&chunk).await?;
-        }
+        batch.kind = BatchKind::Snapshot {
+            partition,
+            through,
+            follows_gap,
+        };
+        self.writer.manifest.batches.push(batch);
         Ok(())
     }
 }

@@ -24,7 +24,7 @@ pub const INDEX: &str = "index";
 const PACK_BYTES: usize = 8 << 20;
 /// Uncompressed size at which a batch of log entries or chunks is committed. It bounds the work
 /// that is repeated after a crash.
-const BATCH_BYTES: u64 = 128 << 20;
+pub(super) const BATCH_BYTES: u64 = 128 << 20;
 /// Number of packs that are transferred concurrently.
 const PACKS_IN_FLIGHT: usize = 3;
 /// Size at which the queued files are uploaded, even if large blobs have made them fewer.

@@ -26,8 +26,8 @@ pub(super) type ChunkSet = ChunkMap<()>;
 
 /// An exact map. Must be discarded after an error or a cancellation of a change.
 pub(super) struct ChunkMap<V> {
-    /// The entries that override the database. `None` is a tombstone.
-    recent: HashMap<ChunkHash, Option<V>>,
+    /// The entries that override the database.
+    recent: HashMap<ChunkHash, V>,
     database: Option<Arc<SpilledEntries>>,
     spill_entries: usize,
     io: Arc<dyn BackupIo>,
@@ -47,17 +47,8 @@ impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> ChunkMap<V
         }
     }
 
-    /// Returns whether the map has never been changed.
-    pub(super) fn is_unused(&self) -> bool {
-        self.recent.is_empty() && self.database.is_none()
-    }
-
     pub(super) async fn get(&self, hash: ChunkHash) -> Result<Option<V>, BackupError> {
         Ok(self.get_all(&[hash]).await?.pop().flatten())
-    }
-
-    pub(super) async fn contains(&self, hash: ChunkHash) -> Result<bool, BackupError> {
-        Ok(self.get(hash).await?.is_some())
     }
 
     /// Returns the values in the order of `hashes`.
@@ -66,7 +57,7 @@ impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> ChunkMap<V
         let mut unknown = Vec::new();
         for (index, hash) in hashes.iter().enumerate() {
             match self.recent.get(hash) {
-                Some(value) => values[index].clone_from(value),
+                Some(value) => values[index] = Some(value.clone()),
                 None => unknown.push((*hash, index)),
             }
         }
@@ -97,10 +88,6 @@ impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> ChunkMap<V
             .partition(|item| hash_of(item).is_some() && values.next().flatten().is_some()))
     }
 
-    pub(super) async fn insert(&mut self, hash: ChunkHash, value: V) -> Result<(), BackupError> {
-        self.set(hash, Some(value)).await
-    }
-
     pub(super) async fn insert_all(&mut self, hashes: Vec<ChunkHash>, value: V) -> Result<(), BackupError> {
         for hash in hashes {
             self.insert(hash, value.clone()).await?;
@@ -108,11 +95,7 @@ impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> ChunkMap<V
         Ok(())
     }
 
-    pub(super) async fn remove(&mut self, hash: ChunkHash) -> Result<(), BackupError> {
-        self.set(hash, None).await
-    }
-
-    async fn set(&mut self, hash: ChunkHash, value: Option<V>) -> Result<(), BackupError> {
+    pub(super) async fn insert(&mut self, hash: ChunkHash, value: V) -> Result<(), BackupError> {
         self.recent.insert(hash, value);
         if self.recent.len() >= self.spill_entries {
             Box::pin(self.spill()).await?;
@@ -120,39 +103,25 @@ impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> ChunkMap<V
         Ok(())
     }
 
-    /// Moves the recent entries to the database. They stay in memory if the disk is full, because a
-    /// node cannot free the space of deleted objects until the backup has archived them.
+    /// Moves the recent entries to the database. Fails if the disk is full.
     async fn spill(&mut self) -> Result<(), BackupError> {
-        let mut recent = std::mem::take(&mut self.recent);
+        let recent = std::mem::take(&mut self.recent);
         let existing = self.database.clone();
         let io = Arc::clone(&self.io);
         let directory = self.directory.clone();
         let reserve_bytes = self.reserve_bytes;
         let spilling = self.io.blocking().run(move || {
-            let database = existing.or_else(|| {
-                io.create_scratch(&directory, reserve_bytes)
-                    .inspect_err(|error| tracing::warn!(%error, "keeping a backup's index in memory"))
-                    .ok()
-                    .map(|scratch| {
-                        Arc::new(SpilledEntries {
-                            scratch,
-                            secret: atoll_crypto::random(),
-                        })
-                    })
-            });
-            if let Some(database) = &database {
-                match database.write(&recent) {
-                    Ok(()) => recent.clear(),
-                    Err(error @ StoreError::DiskFull { .. }) => {
-                        tracing::warn!(%error, "keeping a backup's index in memory");
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
-            Ok((recent, database))
+            let database = match existing {
+                Some(database) => database,
+                None => Arc::new(SpilledEntries {
+                    scratch: io.create_scratch(&directory, reserve_bytes)?,
+                    secret: atoll_crypto::random(),
+                }),
+            };
+            database.write(&recent)?;
+            Ok::<_, BackupError>(database)
         });
-        (self.recent, self.database) = spilling.await??;
-        self.spill_entries = self.spill_entries.max(2 * self.recent.len());
+        self.database = Some(spilling.await??);
         Ok(())
     }
 }
@@ -170,8 +139,8 @@ impl SpilledEntries {
         std::array::from_fn(|index| hidden.as_bytes()[index])
     }
 
-    fn write<V: Serialize>(&self, entries: &HashMap<ChunkHash, Option<V>>) -> Result<(), StoreError> {
-        let mut sorted: Vec<([u8; 16], &Option<V>)> = entries
+    fn write<V: Serialize>(&self, entries: &HashMap<ChunkHash, V>) -> Result<(), StoreError> {
+        let mut sorted: Vec<([u8; 16], &V)> = entries
             .iter()
             .map(|(hash, value)| (self.key(*hash), value))
             .collect();
@@ -179,10 +148,7 @@ impl SpilledEntries {
         for page in sorted.chunks(ENTRIES_PER_WRITE) {
             let mut set = WriteSet::new();
             for &(key, value) in page {
-                match value {
-                    Some(value) => set.put(FAMILY, &key, &codec::encode(value)),
-                    None => set.delete(FAMILY, &key),
-                }
+                set.put(FAMILY, &key, &codec::encode(value));
             }
             // A reopened store can lose deferred writes, and a prune deletes chunks without an entry.
             self.scratch.store.write(&[set], Durability::Synced)?;
@@ -203,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn map_is_exact_with_and_without_disk_space() {
+    async fn map_is_exact_and_fails_without_disk_space() {
         let directory = tempfile::tempdir().unwrap();
         let hashes: Vec<ChunkHash> = (0..31).map(hash).collect();
         for reserve_bytes in [0, 1 << 55] {
@@ -216,11 +182,15 @@ mod tests {
             let mut expected = vec![None; hashes.len()];
             for step in 0..120 {
                 let index = step * 7 % hashes.len();
-                expected[index] = (step % 3 > 0).then_some(step);
-                map.set(hashes[index], expected[index]).await.unwrap();
+                expected[index] = Some(step);
+                let inserted = map.insert(hashes[index], step).await;
+                assert!(map.recent.len() < 8);
+                if inserted.is_err() {
+                    break;
+                }
                 assert_eq!(map.get_all(&hashes).await.unwrap(), expected);
             }
-            assert_eq!(map.recent.len() < 8, reserve_bytes == 0);
+            assert_eq!(map.database.is_some(), reserve_bytes == 0);
         }
     }
 
@@ -230,7 +200,7 @@ mod tests {
         let mut set = ChunkSet::new(&system_io(), ScratchSpace::unlimited(directory.path()));
         set.spill_entries = 2;
         set.insert_all(vec![hash(1), hash(3)], ()).await.unwrap();
-        assert!(set.recent.is_empty() && !set.is_unused());
+        assert!(set.recent.is_empty());
         set.insert(hash(4), ()).await.unwrap();
         let items: Vec<usize> = (0..6).collect();
         let parts = set.partition(items, |item| (*item > 0).then(|| hash(*item)));

@@ -1,7 +1,5 @@
 //! Object data in a backup. Each chunk is stored once, whichever objects refer to it.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
-
 use atoll_core::format::manifest;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
@@ -11,20 +9,14 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::batch::{BatchReader, Blob, BlobKind, ChunkHash, pack_name};
-use crate::backup::chunk_map::{ChunkMap, ChunkSet};
-use crate::backup::delegation::Delegates;
+use crate::backup::chunk_map::ChunkMap;
 use crate::backup::error::BackupError;
 use crate::backup::image::ScratchSpace;
-use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter, Reference};
-use crate::backup::repair::intact;
-use crate::backup::service::BackupService;
+use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, Reference};
 use crate::backup::target::Target;
-use crate::jobs::JobProgressTracker;
 
 /// Number of chunks that are read from the cluster concurrently.
 pub(super) const READS_IN_FLIGHT: usize = 16;
-/// Maximum number of missing chunks that are retried. The next snapshot retries all others.
-const MISSING_MAX: usize = 4096;
 
 /// Returns the chunks that an object row refers to directly.
 pub(super) fn references_of(partition: PartitionId, value: &ObjectValue) -> Vec<Reference> {
@@ -70,135 +62,6 @@ pub(super) fn hash_of(blob: &Blob) -> Option<ChunkHash> {
 
 pub(super) fn hashes_of(index: &[Blob]) -> Vec<ChunkHash> {
     index.iter().filter_map(hash_of).collect()
-}
-
-/// Returns the hash of a chunk, unless the chunk is a list. A list is read even if it is stored.
-fn data_hash(chunk: &Reference) -> Option<ChunkHash> {
-    (!chunk.is_manifest).then(|| chunk.id.into())
-}
-
-/// The chunks in the batches that are not known to be damaged.
-pub(super) struct StoredChunks {
-    pub(super) hashes: ChunkSet,
-}
-
-impl StoredChunks {
-    pub(super) async fn load(
-        target: &Target,
-        manifest: &mut Manifest,
-        scratch: ScratchSpace<'_>,
-    ) -> Result<Self, BackupError> {
-        let mut hashes = ChunkSet::new(&target.io, scratch);
-        let mut indexes = indexes(target, manifest);
-        while let Some((id, index)) = indexes.next().await {
-            match index {
-                Err(error) if error.is_corruption() => manifest.on_damage(id, &error),
-                _ if manifest.is_damaged(id) => {}
-                index => hashes.insert_all(hashes_of(&index?), ()).await?,
-            }
-        }
-        Ok(Self { hashes })
-    }
-
-    /// Commits the chunks that are not stored yet. Returns the hashes of all referenced chunks,
-    /// including the chunks that manifests list. Unavailable chunks are recorded in the header.
-    pub(super) async fn store(
-        &mut self,
-        writer: &mut ManifestWriter,
-        backups: &BackupService,
-        delegates: &mut Delegates,
-        mut references: Vec<Reference>,
-        progress: &JobProgressTracker,
-    ) -> Result<Vec<ChunkHash>, BackupError> {
-        let objects = &backups.objects;
-        let mut hashes = BTreeSet::<ChunkHash>::new();
-        let mut failed = HashSet::new();
-        let mut batch = writer.start_batch();
-        let mut archived: Option<ChunkReader> = None;
-        while !references.is_empty() {
-            let mut needed = std::mem::take(&mut references);
-            needed.retain(|chunk| hashes.insert(chunk.id.into()) || chunk.is_manifest);
-            let (_, needed) = self.hashes.partition(needed, data_hash).await?;
-            let data: VecDeque<Reference> = needed
-                .iter()
-                .filter(|chunk| !chunk.is_manifest)
-                .copied()
-                .collect();
-            Box::pin(delegates.copy(writer, &mut self.hashes, data, progress)).await?;
-            let (_, needed) = self.hashes.partition(needed, data_hash).await?;
-            let reads = stream::iter(needed)
-                .map(|chunk| async move { (chunk, objects.read_chunk(chunk.partition, chunk.id).await) });
-            let mut reads = reads.buffered(READS_IN_FLIGHT).boxed();
-            while let Some((chunk, read)) = reads.next().await {
-                let mut read = read.ok();
-                let is_stored = self.hashes.contains(chunk.id.into()).await?;
-                // Without the list, a prune would delete the only copy of the listed chunks.
-                if read.is_none() && is_stored {
-                    read = Box::pin(read_archived(
-                        &mut archived,
-                        writer,
-                        backups.scratch_space(),
-                        chunk.id,
-                    ))
-                    .await?;
-                }
-                let missing = &mut writer.manifest.header.missing_chunks;
-                let Some(bytes) = read else {
-                    failed.insert(ChunkHash::from(chunk.id));
-                    if missing.len() < MISSING_MAX && missing.iter().all(|(other, _)| *other != chunk) {
-                        missing.push((chunk, writer.clock.latest_time()));
-                    }
-                    continue;
-                };
-                let listed = chunk
-                    .is_manifest
-                    .then(|| manifest::decode(&bytes))
-                    .flatten()
-                    .unwrap_or_default();
-                references.extend(listed.into_iter().map(|listed| Reference {
-                    id: listed.id,
-                    is_manifest: false,
-                    ..chunk
-                }));
-                if !is_stored {
-                    self.hashes.insert(chunk.id.into(), ()).await?;
-                    progress.add_bytes(bytes.len() as u64);
-                    batch.add(BlobKind::Chunk(chunk.id.into()), bytes).await?;
-                }
-                if batch.is_full() {
-                    let full = std::mem::replace(&mut batch, writer.start_batch());
-                    writer.commit_batch(full.finish(BatchKind::Chunks).await?).await?;
-                }
-            }
-        }
-        if !batch.is_empty() {
-            writer
-                .commit_batch(batch.finish(BatchKind::Chunks).await?)
-                .await?;
-        }
-        // This change is committed together with the caller's batch, which has the references.
-        let is_recovered = |hash| hashes.contains(&hash) && !failed.contains(&hash);
-        writer
-            .manifest
-            .header
-            .missing_chunks
-            .retain(|(chunk, _)| !is_recovered(chunk.id.into()));
-        Ok(hashes.into_iter().collect())
-    }
-}
-
-/// Reads a chunk from the backup itself. Loads `reader` on first use.
-async fn read_archived(
-    reader: &mut Option<ChunkReader>,
-    writer: &ManifestWriter,
-    scratch: ScratchSpace<'_>,
-    id: ChunkId,
-) -> Result<Option<Bytes>, BackupError> {
-    let reader = match reader {
-        Some(reader) => reader,
-        empty => empty.insert(ChunkReader::load(&writer.target, &writer.manifest, scratch).await?),
-    };
-    intact(reader.read(id).await)
 }
 
 /// Reads object data from a backup.

@@ -1,18 +1,15 @@
-//! Copies log entries and snapshots into batches, and collects the chunks that they refer to.
+//! Copies log entries into batches, and collects the chunks that they refer to.
 
-use atoll_core::format::snapshot::{ChunkContent, decode_chunk};
 use atoll_core::format::{codec, values};
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::records::RecordType;
 use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::rows::Row;
 use atoll_core::model::time::Hlc;
 use bytes::Bytes;
 
 use crate::backup::batch::{BatchWriter, BlobKind};
 use crate::backup::chunks::references_of;
 use crate::backup::error::BackupError;
-use crate::backup::image::{END, SnapshotParser};
+use crate::backup::image::END;
 use crate::backup::manifest::Reference;
 use crate::jobs::JobProgressTracker;
 
@@ -54,34 +51,5 @@ impl LogCopy {
         self.batch
             .add(BlobKind::Commits(partition), codec::encode(&commits).into())
             .await
-    }
-}
-
-/// A snapshot that is being written to a batch.
-pub(super) struct SnapshotCopy<'a> {
-    pub(super) batch: BatchWriter,
-    pub(super) parser: SnapshotParser,
-    pub(super) references: Vec<Reference>,
-    pub(super) progress: &'a JobProgressTracker,
-}
-
-impl SnapshotCopy<'_> {
-    pub(super) async fn add(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
-        let ChunkContent::Records(piece) = decode_chunk(chunk)?.content else {
-            return Ok(());
-        };
-        for (key, record) in self.parser.parse(&piece)? {
-            if key.row.record.record_type == RecordType::Object
-                && let Row::Object(row) = values::decode_row(RecordType::Object, &record.value)?
-            {
-                self.references.extend(
-                    row.versions()
-                        .iter()
-                        .flat_map(|version| references_of(key.partition, &version.value)),
-                );
-            }
-        }
-        self.progress.add_bytes(piece.len() as u64);
-        self.batch.add(BlobKind::Records, piece).await
     }
 }

@@ -1,33 +1,30 @@
-//! Divides the copying and the verification of batches among the region's nodes (decision 0154).
+//! Divides the work on a backup among the region's nodes (decision 0154).
 //!
 //! Delegation is best effort. The writer performs all work that no other node has completed.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::fmt::Display;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use atoll_cluster::rpc::RpcResult;
-use atoll_core::model::RequestError;
 use atoll_core::model::ids::{BackupName, NodeId};
 use atoll_core::model::services::backup::{BackupBatch, BatchId};
 use atoll_objects::delegation::{Delegator, TaskKind};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 
-use crate::backup::batch::{self, BatchReader, ChunkHash};
-use crate::backup::chunk_map::ChunkSet;
+use crate::backup::batch::{BATCH_BYTES, BatchReader, ChunkHash};
 use crate::backup::chunks::hashes_of;
 use crate::backup::error::BackupError;
 use crate::backup::manifest::{ManifestWriter, Reference};
-use crate::backup::task::{BackupTask, BackupTaskOutcome, BatchWork, TASK_TIMEOUT};
-use crate::cdc::RegionLog;
+use crate::backup::scan::{Scan, ScanResult};
+use crate::backup::service::BackupService;
+use crate::backup::sessions::{SessionRequest, SetRole};
+use crate::backup::sharded_set::ShardedSet;
+use crate::backup::task::{BackupTask, BackupTaskOutcome, TaskRequest, Work, unexpected_outcome};
 use crate::jobs::JobProgressTracker;
 
 /// Number of full chunks that fill a batch. Smaller shares would inflate the manifest.
 const SHARE_CHUNKS_MIN: usize = 128;
 /// Number of 16 KiB chunks that fill a batch.
 const SHARE_CHUNKS_MAX: usize = 8192;
-/// Size below which reading a batch costs no more than delegating the read.
-const VERIFIED_BYTES_MIN: u64 = 1 << 20;
 
 /// The result of one node's share of a copy.
 struct CopiedShare {
@@ -36,35 +33,47 @@ struct CopiedShare {
     hashes: Vec<ChunkHash>,
 }
 
-/// The other nodes that work for the writer of one backup.
+/// The nodes that work on one backup.
 pub(super) struct Delegates {
-    backup: BackupName,
+    pub(super) backup: BackupName,
+    pub(super) backups: Arc<BackupService>,
+    /// Separate for each backup, because a node may be unable to access only one target.
     delegator: Delegator,
 }
 
 impl Delegates {
-    pub(super) fn new(backup: BackupName, log: &Arc<RegionLog>) -> Self {
+    pub(super) fn new(backup: BackupName, backups: &Arc<BackupService>) -> Self {
         Self {
             backup,
-            delegator: Delegator::new(log.router.clone(), Arc::clone(&log.peers)),
+            backups: Arc::clone(backups),
+            delegator: Delegator::new(backups.log.router.clone(), Arc::clone(&backups.peers)),
         }
     }
 
-    /// Returns the nodes that can receive a task.
-    pub(super) fn available(&self) -> Vec<NodeId> {
+    pub(super) fn local(&self) -> NodeId {
+        self.backups.identity.node
+    }
+
+    /// Returns the other nodes that can receive a task.
+    fn peers(&self) -> Vec<NodeId> {
         self.delegator.available(TaskKind::WriteBackup)
     }
 
-    /// Commits batches with some of the distinct chunks in `pending`, and adds them to `stored`.
+    /// Returns the writer, followed by the other nodes that can receive a task.
+    pub(super) fn members(&self) -> Vec<NodeId> {
+        std::iter::once(self.local()).chain(self.peers()).collect()
+    }
+
+    /// Commits batches with some of the distinct chunks in `pending`. Returns the copied chunks.
     pub(super) async fn copy(
-        &mut self,
+        &self,
         writer: &mut ManifestWriter,
-        stored: &mut ChunkSet,
         mut pending: VecDeque<Reference>,
         progress: &JobProgressTracker,
-    ) -> Result<(), BackupError> {
+    ) -> Result<Vec<ChunkHash>, BackupError> {
+        let mut stored = Vec::new();
         while pending.len() >= 2 * SHARE_CHUNKS_MIN {
-            let mut nodes = self.available();
+            let mut nodes = self.peers();
             if nodes.is_empty() {
                 break;
             }
@@ -89,19 +98,18 @@ impl Delegates {
                         pending.extend(chunks.into_iter().skip(share.attempted));
                         progress.add_bytes(share.batch.map_or(0, |batch| batch.bytes));
                         writer.manifest.batches.extend(share.batch);
-                        stored.insert_all(share.hashes, ()).await?;
+                        stored.extend(share.hashes);
                     }
                     Err(error) => {
-                        self.on_failure(node, &error);
+                        self.exclude(node, &error);
                         pending.extend(chunks);
-                        // No manifest will list this ID. A prune handles any files that remain.
-                        let _ = writer.target.remove(&batch::directory(id)).await;
+                        writer.discard_batch(id).await;
                     }
                 }
             }
             writer.commit().await?;
         }
-        Ok(())
+        Ok(stored)
     }
 
     async fn copy_share(
@@ -111,9 +119,9 @@ impl Delegates {
         id: BatchId,
         chunks: Vec<Reference>,
     ) -> Result<CopiedShare, BackupError> {
-        let outcome = self.send(writer, node, id, BatchWork::Copy(chunks)).await?;
+        let outcome = self.run(writer, node, Work::Copy(id, chunks)).await?;
         let BackupTaskOutcome::Copied { attempted, batch } = outcome else {
-            return Err(RequestError::internal("a backup task has an unexpected response").into());
+            return Err(unexpected_outcome());
         };
         // Reading the index proves that the batch is at the writer's target, under the writer's key.
         let index = match batch {
@@ -127,53 +135,177 @@ impl Delegates {
         })
     }
 
-    /// Verifies one of the last `batches` on each node. Returns the batches that are intact.
-    pub(super) async fn verify(
-        &mut self,
+    /// Creates an empty share on each member that has no share of `set`.
+    pub(super) async fn add_shares(
+        &self,
         writer: &ManifestWriter,
-        batches: &[BackupBatch],
-    ) -> BTreeSet<BatchId> {
-        let mut intact = BTreeSet::new();
-        if batches
-            .last()
-            .is_none_or(|batch| batch.bytes < VERIFIED_BYTES_MIN)
-        {
-            return intact;
-        }
-        let mut assigned = Vec::new();
+        set: &mut ShardedSet,
+        role: SetRole,
+    ) -> Result<(), BackupError> {
+        let mut nodes = self.members();
+        nodes.retain(|node| !set.shares.contains_key(node));
         let mut calls = Vec::new();
-        for (node, batch) in self.available().into_iter().zip(batches.iter().rev()) {
-            assigned.push((node, batch.id));
-            calls.push(self.send(writer, node, batch.id, BatchWork::Verify));
+        for node in &nodes {
+            calls.push(self.run(writer, *node, Work::CreateShare(role)));
         }
         let results = join_all(calls).await;
-        for ((node, id), result) in assigned.into_iter().zip(results) {
+        for (node, result) in nodes.into_iter().zip(results) {
             match result {
-                Ok(BackupTaskOutcome::Verified { is_intact: true }) => _ = intact.insert(id),
-                Ok(_) => {}
-                Err(error) => self.on_failure(node, &error),
+                Ok(BackupTaskOutcome::ShareCreated(id)) => _ = set.shares.insert(node, id),
+                Ok(_) => return Err(unexpected_outcome()),
+                Err(error) => self.exclude(node, &error),
             }
         }
-        intact
+        Ok(())
     }
 
-    async fn send(
+    /// Scans all `batches`, and records any damage in the manifest.
+    pub(super) async fn scan(
+        &self,
+        writer: &mut ManifestWriter,
+        scan: &Scan,
+        batches: Vec<BackupBatch>,
+        progress: &JobProgressTracker,
+    ) -> Result<Vec<(BackupBatch, ScanResult)>, BackupError> {
+        let mut pending = VecDeque::from(batches);
+        let mut results = Vec::new();
+        while !pending.is_empty() {
+            let scanned = self.scan_next(writer, scan, &mut pending).await?;
+            progress.advance(scanned.len() as u64);
+            results.extend(scanned);
+        }
+        Ok(results)
+    }
+
+    /// Runs one task on each member, and removes the scanned batches from the front of `pending`.
+    /// Leaves `pending` unchanged after an error.
+    pub(super) async fn scan_next(
+        &self,
+        writer: &mut ManifestWriter,
+        scan: &Scan,
+        pending: &mut VecDeque<BackupBatch>,
+    ) -> Result<Vec<(BackupBatch, ScanResult)>, BackupError> {
+        let tasks = divide(self.members(), pending, scan.batches_per_task(), |batch| {
+            scan.bytes_read(batch)
+        });
+        let mut calls = Vec::new();
+        for (node, batches) in &tasks {
+            calls.push(self.scan_on(writer, *node, scan, batches));
+        }
+        let responses = join_all(calls).await;
+        let local = self.local();
+        let mut scanned = Vec::new();
+        for ((node, batches), response) in tasks.into_iter().zip(responses) {
+            let results = match response {
+                Err(error) if node != local => {
+                    // If the writer fails too, the cause is the target or a share, and not the node.
+                    let results = self.scan_on(writer, local, scan, &batches).await?;
+                    self.exclude(node, &error);
+                    results
+                }
+                response => response?,
+            };
+            for (batch, mut result) in batches.into_iter().zip(results) {
+                // Only the writer's own read changes whether a batch counts as damaged.
+                if node != local && (result.is_damaged() || writer.manifest.is_damaged(batch.id)) {
+                    result = self.scan_on(writer, local, scan, &[batch]).await?.remove(0);
+                }
+                if let ScanResult::Damaged(error) = &result {
+                    writer.manifest.on_damage(batch.id, error);
+                }
+                scanned.push((batch, result));
+            }
+        }
+        pending.drain(..scanned.len());
+        Ok(scanned)
+    }
+
+    async fn scan_on(
         &self,
         writer: &ManifestWriter,
         node: NodeId,
-        batch: BatchId,
-        work: BatchWork,
-    ) -> RpcResult<BackupTaskOutcome> {
-        let task = BackupTask {
-            backup: self.backup,
-            revision: writer.header().revision,
-            batch,
-            work,
-        };
-        self.delegator.send(node, task, TASK_TIMEOUT).await
+        scan: &Scan,
+        batches: &[BackupBatch],
+    ) -> Result<Vec<ScanResult>, BackupError> {
+        match self
+            .run(writer, node, Work::Scan(scan.clone(), batches.to_vec()))
+            .await?
+        {
+            BackupTaskOutcome::Scanned(results) if results.len() == batches.len() => Ok(results),
+            _ => Err(unexpected_outcome()),
+        }
     }
 
-    fn on_failure(&mut self, node: NodeId, error: &dyn Display) {
+    /// Executes work on a member. The manifest must not be committed meanwhile.
+    pub(super) fn run<'a>(
+        &'a self,
+        writer: &'a ManifestWriter,
+        node: NodeId,
+        work: Work,
+    ) -> BoxFuture<'a, Result<BackupTaskOutcome, BackupError>> {
+        if node == self.local() {
+            return Box::pin(work.execute(&self.backups, self.backup, &writer.target));
+        }
+        let timeout = work.timeout();
+        let revision = writer.header().revision;
+        let task = BackupTask {
+            backup: self.backup,
+            request: TaskRequest::Start { revision, work },
+        };
+        Box::pin(task.send(&self.backups, node, timeout))
+    }
+
+    /// Sends a request for the state that earlier work has left on a member.
+    pub(super) async fn resume(
+        &self,
+        node: NodeId,
+        request: SessionRequest,
+    ) -> Result<BackupTaskOutcome, BackupError> {
+        request.send(&self.backups, self.backup, node).await
+    }
+
+    /// Excludes another node that has lost its share, so that the caller can repeat its operation.
+    /// Returns any other error.
+    pub(super) fn recover(&self, error: BackupError) -> Result<(), BackupError> {
+        match error {
+            BackupError::ShareLost { node, source } if node != self.local() => {
+                self.exclude(node, &source);
+                Ok(())
+            }
+            other => Err(other),
+        }
+    }
+
+    /// Suspends a node's tasks with exponential backoff. The writer always remains a member.
+    pub(super) fn exclude(&self, node: NodeId, error: &BackupError) {
         self.delegator.on_failure(node, TaskKind::WriteBackup, error);
     }
+}
+
+/// Divides a prefix of `items` into one task per node. A task ends after `count_max` items, or once
+/// it has the size of a full batch.
+pub(super) fn divide<T: Copy>(
+    nodes: Vec<NodeId>,
+    items: &VecDeque<T>,
+    count_max: usize,
+    bytes_of: impl Fn(&T) -> u64,
+) -> Vec<(NodeId, Vec<T>)> {
+    let count = items.len().div_ceil(nodes.len()).min(count_max);
+    let mut items = items.iter();
+    let mut tasks = Vec::new();
+    for node in nodes {
+        let mut task = Vec::new();
+        let mut bytes = 0;
+        while task.len() < count
+            && bytes < BATCH_BYTES
+            && let Some(item) = items.next()
+        {
+            bytes += bytes_of(item);
+            task.push(*item);
+        }
+        if !task.is_empty() {
+            tasks.push((node, task));
+        }
+    }
+    tasks
 }

@@ -3,6 +3,7 @@
 use atoll_cluster::rpc::FetchRowsError;
 use atoll_core::format::codec::DecodeError;
 use atoll_core::model::RequestError;
+use atoll_core::model::ids::NodeId;
 use atoll_runtime::env::blocking::BlockingTaskError;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::StoreError;
@@ -43,6 +44,8 @@ pub enum BackupError {
     /// A request that cannot be fulfilled. The text includes advice.
     #[error("{0}")]
     Rejected(String),
+    #[error("cannot use the part of the backup's chunk index on {node}: {source}")]
+    ShareLost { node: NodeId, source: Box<Self> },
     #[error(transparent)]
     Cluster(#[from] RequestError),
     #[error("local storage failed: {}", error_chain(.0))]
@@ -78,9 +81,17 @@ impl BackupError {
                 error,
                 Conflict(_) | Internal(_) | Invalid(_) | NotAllowed(_) | NotFound(_) | QuotaExceeded(_)
             ),
+            Self::ShareLost { source, .. } => source.is_transient(),
             other => matches!(other, Self::Superseded(_)),
         }
     }
+}
+
+/// Returns the first error of type `T` in a chain of sources.
+pub(super) fn find_source<'a, T: std::error::Error + 'static>(
+    error: &'a (dyn std::error::Error + 'static),
+) -> Option<&'a T> {
+    error.downcast_ref().or_else(|| find_source(error.source()?))
 }
 
 impl From<ReadError> for BackupError {

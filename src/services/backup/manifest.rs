@@ -16,7 +16,7 @@ use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{BackupName, ClusterName, PartitionCount, PartitionId, ReplicaId};
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
-use atoll_core::model::services::backup::{BackupBatch, BatchId, Timeline};
+use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind, Timeline};
 use atoll_core::model::services::{BackupState, Cursor, Damage};
 use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::{Clock as _, ClusterClock, Entropy, format_wall_time};
@@ -180,7 +180,7 @@ impl Manifest {
     }
 
     /// Records that a file of a batch is missing or corrupt.
-    pub(super) fn on_damage(&mut self, id: BatchId, error: &BackupError) {
+    pub(super) fn on_damage(&mut self, id: BatchId, error: &str) {
         self.state.damaged.entry(id).or_insert_with(|| {
             tracing::error!(%error, "a backup is damaged; repairing it from the cluster");
             Damage::Found
@@ -193,6 +193,13 @@ impl Manifest {
 
     pub(super) fn is_bypassed(&self, id: BatchId) -> bool {
         self.state.damaged.get(&id) == Some(&Damage::Bypassed)
+    }
+
+    /// Returns the batches of chunks that are not known to be damaged.
+    pub(super) fn intact_chunk_batches(&self) -> Vec<BackupBatch> {
+        let mut batches = self.batches.clone();
+        batches.retain(|batch| batch.kind == BatchKind::Chunks && !self.is_damaged(batch.id));
+        batches
     }
 
     pub(super) fn intact_ranges(&self) -> Vec<(Hlc, Hlc)> {
@@ -376,6 +383,11 @@ impl ManifestWriter {
     pub(super) fn start_batch(&mut self) -> BatchWriter {
         let id = self.reserve_batch();
         BatchWriter::new(&self.target, id)
+    }
+
+    /// Deletes the batch of a failed task. A prune handles any files that remain or arrive later.
+    pub(super) async fn discard_batch(&self, id: BatchId) {
+        let _ = self.target.remove(&batch::directory(id)).await;
     }
 
     /// Reserves enough space to rewrite the whole manifest.

@@ -12,9 +12,9 @@
 //!
 //! The operations, which `service` and `worker` run on a schedule or as replicated `jobs`:
 //!
-//! - `archiver` adds log entries and snapshots through `copying`, and `chunks` adds their object data.
-//! - `chunk_map` holds the indexes of chunks in bounded memory.
-//! - `delegation` sends each other node a `task` that copies or verifies a batch.
+//! - `archiver` adds log entries through `copying`, and `snapshots`. `storing` adds their `chunks`.
+//! - `delegation` sends each node a `task`, such as a `scan` of batches or a `snapshot_copy`.
+//! - `chunk_index` is a `sharded_set`. Each node's `sessions` hold its share in a `chunk_map`.
 //! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
 //! - `slices` bounds the size of an image, and `restore_writer` uploads objects on any node.
@@ -28,6 +28,7 @@
 mod archiver;
 #[doc(hidden)]
 pub mod batch;
+mod chunk_index;
 mod chunk_map;
 mod chunks;
 mod claim;
@@ -59,10 +60,16 @@ mod restore_request;
 mod restore_settings;
 mod restore_writer;
 mod rows;
+mod scan;
 mod service;
+mod sessions;
 mod settings;
+mod sharded_set;
 mod sites;
 mod slices;
+mod snapshot_copy;
+mod snapshots;
+mod storing;
 mod summary;
 mod system_records;
 pub(crate) mod target;
@@ -81,6 +88,7 @@ pub use owned_cold::{ColdClaim, OwnedColdStore};
 pub use restore_request::{RestorePoint, RestoreRequest, RestoreScope};
 pub use restore_writer::RestoreObject;
 pub use service::BackupService;
+pub(crate) use sessions::BackupSessions;
 pub use sites::Sites;
 pub use summary::describe_backups;
 pub use system_records::find_unusable_key;

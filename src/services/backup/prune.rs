@@ -2,26 +2,45 @@
 //!
 //! Files are deleted only after a manifest without them and a deletion record are durable.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use atoll_core::inject_bug;
-use atoll_core::model::services::backup::{BatchId, BatchKind, bases_at, expire};
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind, bases_at, expire};
 use atoll_core::model::time::{Hlc, WallTime};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::future::join_all;
 
 use crate::backup::archiver::Archiver;
-use crate::backup::batch::{BatchReader, Blob, ChunkHash};
-use crate::backup::chunk_map::ChunkSet;
-use crate::backup::chunks::{hash_of, hashes_of, indexes};
+use crate::backup::batch::BatchReader;
+use crate::backup::delegation::{Delegates, divide};
 use crate::backup::error::BackupError;
-use crate::backup::image::ScratchSpace;
-use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter};
-use crate::backup::repair::{intact, remove_replaced_chunks, verify_batch};
+use crate::backup::manifest::{Manifest, ManifestWriter};
+use crate::backup::repair::remove_replaced_chunks;
+use crate::backup::scan::{HashFilter, Scan, ScanResult};
+use crate::backup::sessions::SetRole;
+use crate::backup::sharded_set::ShardedSet;
+use crate::backup::task::{BackupTaskOutcome, Work, unexpected_outcome};
 use crate::jobs::JobProgressTracker;
 
 /// Share of unreferenced data above which a batch of chunks is rewritten. It bounds both the wasted
 /// space and the write amplification.
 const UNUSED_PERCENT_MAX: u64 = 20;
+/// Maximum number of batches that one task merges. Reading more could exceed the task's time.
+const SOURCES_PER_TASK: usize = 256;
+
+/// A batch of chunks that is to be rewritten.
+#[derive(Clone, Copy)]
+struct SparseBatch {
+    id: BatchId,
+    live_bytes: u64,
+}
+
+/// The chunks that restore points need.
+pub(super) struct ReferencedChunks {
+    pub(super) set: ShardedSet,
+    pub(super) is_empty: bool,
+}
 
 /// Removes the restore points before `cutoff`. With `is_exact`, rewrites every batch that has any
 /// unreferenced chunk.
@@ -33,46 +52,63 @@ pub(super) async fn prune(
 ) -> Result<(), BackupError> {
     remove_expired(archiver, cutoff, progress).await?;
     remove_replaced_chunks(archiver, progress).await?;
-    let Archiver {
-        backups,
-        writer,
-        chunks,
-        ..
-    } = archiver;
-    writer.commit_and_delete_released().await?;
-    if !writer.manifest.header.needs_sweep && !is_exact {
+    archiver.writer.commit_and_delete_released().await?;
+    if !archiver.writer.header().needs_sweep && !is_exact {
         return Ok(());
     }
-    let Some(referenced) = referenced_chunks(writer, None, backups.scratch_space(), progress).await? else {
+    let unused_percent_max = if is_exact { 0 } else { UNUSED_PERCENT_MAX };
+    while let Err(error) = Box::pin(sweep(archiver, unused_percent_max, progress)).await {
+        archiver.delegates.recover(error)?;
+    }
+    // Makes the nodes discard the references, and the hashes of the removed chunks.
+    archiver.load_index(Duration::ZERO).await
+}
+
+/// Removes unreferenced chunks. Can be repeated after [`BackupError::ShareLost`].
+async fn sweep(
+    archiver: &mut Archiver,
+    unused_percent_max: u64,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let Archiver {
+        writer,
+        delegates,
+        index,
+        ..
+    } = archiver;
+    let Some(referenced) = referenced_chunks(writer, delegates, HashFilter::All, progress).await? else {
         return writer.commit().await;
     };
-    let unused_percent_max = if is_exact { 0 } else { UNUSED_PERCENT_MAX };
     let mut unused = Vec::new();
-    let mut sparse = Vec::new();
-    let mut indexes = indexes(&writer.target, &writer.manifest);
-    while let Some((id, index)) = indexes.next().await {
-        // An operator may still recover a damaged batch.
-        let Some(index) = intact(index)?.filter(|_| !writer.manifest.is_damaged(id)) else {
-            continue;
-        };
-        let (live, dead) = referenced.partition(index, hash_of).await?;
-        let [live_bytes, dead_bytes] =
-            [&live, &dead].map(|blobs| blobs.iter().map(Blob::stored_bytes).sum::<u64>());
-        if dead_bytes * 100 > (live_bytes + dead_bytes) * unused_percent_max {
-            for hash in hashes_of(&dead) {
-                chunks.hashes.remove(hash).await?;
-            }
-            if live.is_empty() {
+    let mut sparse = VecDeque::new();
+    // An operator may still recover a damaged batch.
+    let batches = writer.manifest.intact_chunk_batches();
+    progress.start("measuring unused object data", batches.len() as u64);
+    let scan = Scan::Measure(referenced.set.clone());
+    for (BackupBatch { id, .. }, result) in delegates.scan(writer, &scan, batches, progress).await? {
+        if let ScanResult::Measured {
+            live_bytes,
+            dead_bytes,
+        } = result
+            && dead_bytes * 100 > (live_bytes + dead_bytes) * unused_percent_max
+        {
+            if live_bytes == 0 {
                 unused.push(id);
             } else {
-                sparse.push(id);
+                sparse.push_back(SparseBatch { id, live_bytes });
             }
         }
+    }
+    if !unused.is_empty() || !sparse.is_empty() {
+        index.clear();
     }
     // Free space first, because the target may be full.
     remove_batches(writer, unused);
     writer.commit_and_delete_released().await?;
-    repack(writer, sparse, &referenced, progress).await?;
+    progress.start("rewriting object data", sparse.len() as u64);
+    while !sparse.is_empty() {
+        repack_next(writer, delegates, &mut sparse, &referenced.set, progress).await?;
+    }
     writer.manifest.header.needs_sweep = writer.manifest.state.needs_repair();
     writer.commit_and_delete_released().await
 }
@@ -94,11 +130,14 @@ async fn remove_expired(
         return Ok(());
     }
     let (oldest, _) = timeline.ranges[0];
-    for id in replacements(manifest, oldest) {
-        verify_batch(archiver, id, progress).await?;
-        if archiver.writer.manifest.is_damaged(id) {
-            return Ok(());
-        }
+    let unverified = replacements(manifest, oldest);
+    progress.start("verifying the remaining snapshots", unverified.len() as u64);
+    let results = archiver
+        .delegates
+        .scan(&mut archiver.writer, &Scan::Verify, unverified, progress)
+        .await?;
+    if results.iter().any(|(_, result)| result.is_damaged()) {
+        return Ok(());
     }
     let manifest = &mut archiver.writer.manifest;
     manifest.replace_batches(batches);
@@ -113,11 +152,11 @@ async fn remove_expired(
 
 /// Returns the batches to verify before `oldest` becomes the oldest restore point: the snapshots
 /// that lose their predecessors, and the preceding object data that no verification has read.
-fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BatchId> {
+fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BackupBatch> {
     let bases = bases_at(&manifest.batches, oldest);
     let count = bases.values().max().map_or(0, |last| last + 1);
     let mut partitions = BTreeSet::new();
-    let mut ids = Vec::new();
+    let mut found = Vec::new();
     for (index, batch) in manifest.batches[..count].iter().enumerate() {
         let is_replacement = match batch.kind {
             BatchKind::Snapshot { partition, .. } => {
@@ -130,106 +169,162 @@ fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BatchId> {
             BatchKind::Log { .. } => false,
         };
         if is_replacement && !manifest.is_damaged(batch.id) {
-            ids.push(batch.id);
+            found.push(*batch);
         }
     }
-    ids
+    found
 }
 
-/// Returns the chunks that the restore points need and that are not in `except`, or `None` if a
+/// Returns the chunks that the restore points need and that pass `filter`, or `None` if a
 /// repair must come first.
 pub(super) async fn referenced_chunks(
     writer: &mut ManifestWriter,
-    except: Option<&ChunkSet>,
-    scratch: ScratchSpace<'_>,
+    delegates: &Delegates,
+    filter: HashFilter,
     progress: &JobProgressTracker,
-) -> Result<Option<ChunkSet>, BackupError> {
+) -> Result<Option<ReferencedChunks>, BackupError> {
     let mut batches = writer.manifest.batches.clone();
     batches.retain(|batch| batch.kind != BatchKind::Chunks);
     inject_bug!(
         PruneChunksOfLog,
         batches.retain(|batch| matches!(batch.kind, BatchKind::Snapshot { .. }))
     );
-    let readers: Vec<_> = batches
-        .iter()
-        .map(|batch| BatchReader::new(&writer.target, batch.id))
-        .collect();
-    progress.start("finding unused object data", readers.len() as u64);
-    let reads = stream::iter(readers).map(|reader| async move { (reader.id, reader.references().await) });
-    let mut reads = reads.buffer_unordered(FILES_IN_FLIGHT).boxed();
-    let mut referenced = ChunkSet::new(&writer.target.io, scratch);
-    let mut has_unreadable = false;
-    while let Some((id, hashes)) = reads.next().await {
-        match hashes {
-            Err(error) if error.is_corruption() => {
-                writer.manifest.on_damage(id, &error);
-                has_unreadable = true;
-            }
-            hashes => add_except(&mut referenced, hashes?, except).await?,
-        }
-        progress.advance(1);
-    }
+    progress.start("finding unused object data", batches.len() as u64);
+    let mut set = ShardedSet::without_shares(delegates.backup);
+    delegates
+        .add_shares(writer, &mut set, SetRole::Referenced)
+        .await?;
+    let scan = Scan::Collect {
+        into: set.clone(),
+        filter,
+    };
+    let mut results = delegates.scan(writer, &scan, batches, progress).await?;
     // An unreadable batch may refer to any chunk, so all chunks are kept until that batch expires.
-    if has_unreadable {
-        let mut indexes = indexes(&writer.target, &writer.manifest);
-        while let Some((_, index)) = indexes.next().await {
-            let hashes = hashes_of(&intact(index)?.unwrap_or_default());
-            add_except(&mut referenced, hashes, except).await?;
-        }
+    if results.iter().any(|(_, result)| result.is_damaged()) {
+        let mut chunks = writer.manifest.batches.clone();
+        chunks.retain(|batch| batch.kind == BatchKind::Chunks);
+        results.extend(
+            delegates
+                .scan(writer, &scan, chunks, &JobProgressTracker::default())
+                .await?,
+        );
     }
-    Ok((!writer.manifest.state.needs_repair()).then_some(referenced))
+    let is_empty = !results.iter().any(|(_, result)| result.is_selected());
+    Ok((!writer.manifest.state.needs_repair()).then_some(ReferencedChunks { set, is_empty }))
 }
 
-async fn add_except(
-    set: &mut ChunkSet,
-    mut hashes: Vec<ChunkHash>,
-    except: Option<&ChunkSet>,
-) -> Result<(), BackupError> {
-    if let Some(except) = except {
-        (_, hashes) = except.partition(hashes, |hash| Some(*hash)).await?;
-    }
-    set.insert_all(hashes, ()).await
-}
-
-/// Replaces batches with new batches that contain only their referenced chunks.
-async fn repack(
+/// Replaces some of the `sparse` batches with one batch of referenced chunks from each member.
+async fn repack_next(
     writer: &mut ManifestWriter,
-    mut sparse: Vec<BatchId>,
-    referenced: &ChunkSet,
+    delegates: &Delegates,
+    sparse: &mut VecDeque<SparseBatch>,
+    referenced: &ShardedSet,
     progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
-    progress.start("rewriting object data", sparse.len() as u64);
-    while !sparse.is_empty() {
-        let mut batch = writer.start_batch();
-        let mut replaced = Vec::new();
-        while !batch.is_full()
-            && let Some(id) = sparse.pop()
-        {
-            let reader = BatchReader::new(&writer.target, id);
-            let copying = async {
-                let (live, _) = referenced.partition(reader.index().await?, hash_of).await?;
-                let mut blobs = reader.read(&live);
-                while let Some((blob, plain)) = blobs.try_next().await? {
-                    progress.add_bytes(blob.stored_bytes());
-                    batch.add(blob.kind, plain).await?;
-                }
-                Ok::<_, BackupError>(())
+    let mut tasks = Vec::new();
+    for (node, sources) in divide(delegates.members(), sparse, SOURCES_PER_TASK, |batch| {
+        batch.live_bytes
+    }) {
+        sparse.drain(..sources.len());
+        tasks.push(RepackTask {
+            node,
+            batch: writer.reserve_batch(),
+            sources,
+        });
+    }
+    let mut calls = Vec::new();
+    for task in &tasks {
+        calls.push(task.run(writer, delegates, referenced));
+    }
+    let responses = join_all(calls).await;
+    let mut failures = Vec::new();
+    for (task, response) in tasks.into_iter().zip(responses) {
+        match response {
+            Ok(repacked) => sparse.extend(task.commit(writer, repacked, progress).await?),
+            Err(error) => failures.push((task, error)),
+        }
+    }
+    // The writer repeats the failed tasks one at a time, which needs less space at the target.
+    for (mut task, error) in failures {
+        let node = std::mem::replace(&mut task.node, delegates.local());
+        task.batch = writer.reserve_batch();
+        let repacked = task.run(writer, delegates, referenced).await?;
+        sparse.extend(task.commit(writer, repacked, progress).await?);
+        delegates.exclude(node, &error);
+    }
+    Ok(())
+}
+
+struct RepackTask {
+    node: NodeId,
+    batch: BatchId,
+    sources: Vec<SparseBatch>,
+}
+
+/// The new batch of a [`RepackTask`], and the results for its leading sources.
+type Repacked = (Option<BackupBatch>, Vec<ScanResult>);
+
+impl RepackTask {
+    /// Writes the new batch. Deletes its files after a failure.
+    async fn run(
+        &self,
+        writer: &ManifestWriter,
+        delegates: &Delegates,
+        referenced: &ShardedSet,
+    ) -> Result<Repacked, BackupError> {
+        let work = Work::Repack {
+            batch: self.batch,
+            sources: self.sources.iter().map(|source| source.id).collect(),
+            referenced: referenced.clone(),
+        };
+        let repacking = async {
+            let BackupTaskOutcome::Repacked { sources, batch } =
+                delegates.run(writer, self.node, work).await?
+            else {
+                return Err(unexpected_outcome());
             };
-            match copying.await {
-                Ok(()) => replaced.push(id),
-                Err(error) if error.is_corruption() => writer.manifest.on_damage(id, &error),
-                Err(error) => return Err(error),
+            if self.node != delegates.local() {
+                // Only the writer's own read changes whether a batch counts as damaged.
+                if let Some(ScanResult::Damaged(error)) = sources.iter().find(|result| result.is_damaged()) {
+                    return Err(BackupError::Damaged(error.clone()));
+                }
+                // Proves that the batch is at the writer's target, under the writer's key.
+                BatchReader::new(&writer.target, self.batch).index().await?;
+            }
+            Ok((batch, sources))
+        };
+        let result = repacking.await;
+        if result.is_err() {
+            writer.discard_batch(self.batch).await;
+        }
+        result
+    }
+
+    /// Replaces the copied sources with the new batch. Returns the sources that did not fit.
+    async fn commit(
+        mut self,
+        writer: &mut ManifestWriter,
+        (batch, results): Repacked,
+        progress: &JobProgressTracker,
+    ) -> Result<Vec<SparseBatch>, BackupError> {
+        let remaining = self.sources.split_off(results.len().min(self.sources.len()));
+        let mut replaced = Vec::new();
+        for (source, result) in self.sources.iter().zip(results) {
+            match result {
+                ScanResult::Damaged(error) => writer.manifest.on_damage(source.id, &error),
+                _ => replaced.push(source.id),
             }
             progress.advance(1);
         }
-        if !batch.is_empty() {
-            let batch = batch.finish(BatchKind::Chunks).await?;
+        if let Some(batch) = batch {
+            progress.add_bytes(batch.bytes);
             remove_batches(writer, replaced);
-            writer.commit_batch(batch).await?;
+            writer.manifest.batches.push(batch);
+            writer.commit().await?;
             writer.delete_released().await?;
         }
+        Ok(remaining)
     }
-    Ok(())
 }
 
 pub(super) fn remove_batches(writer: &mut ManifestWriter, mut ids: Vec<BatchId>) {

@@ -3,7 +3,7 @@
 //! A damaged batch stays in the manifest for as long as a restore point needs it, because an
 //! operator may still recover its files.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_core::inject_bug;
@@ -11,16 +11,16 @@ use atoll_core::model::services::Damage;
 use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind};
 use atoll_runtime::env::Clock as _;
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
-use object_store::ObjectStore as _;
 use tokio::time::Instant;
 
 use crate::backup::archiver::{Archiver, Snapshots};
-use crate::backup::batch::{self, BatchReader, Blob, pack_name};
-use crate::backup::chunks::{StoredChunks, hash_of};
+use crate::backup::batch::{BatchReader, Blob, pack_name};
+use crate::backup::chunks::{hash_of, hashes_of};
 use crate::backup::error::BackupError;
 use crate::backup::manifest::Manifest;
 use crate::backup::prune::{referenced_chunks, remove_batches};
+use crate::backup::scan::{HashFilter, Scan, ScanResult};
+use crate::backup::sharded_set::absent;
 use crate::jobs::JobProgressTracker;
 
 /// Size that one node verifies per day, which averages 12 MB/s.
@@ -40,22 +40,19 @@ pub(super) async fn check_sizes(
     archiver: &mut Archiver,
     progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
-    let target = archiver.writer.target.clone();
-    let failed = |error| BackupError::access("list", &target.location, &error);
-    let mut files = target.store.list(Some(&batch::DIRECTORY.into()));
-    let mut sizes: HashMap<String, u64> = HashMap::new();
-    while let Some(file) = files.try_next().await.map_err(failed)? {
-        if let Some((directory, _)) = file.location.as_ref().rsplit_once('/') {
-            *sizes.entry(directory.to_owned()).or_default() += file.size;
-        }
-    }
-    for batch in archiver.writer.manifest.batches.clone() {
-        let has_size = sizes.get(&batch::directory(batch.id)) == Some(&batch.bytes);
-        if !has_size && !archiver.writer.manifest.is_damaged(batch.id) {
-            verify_batch(archiver, batch.id, progress).await?;
-        }
-    }
-    archiver.writer.commit().await
+    let Archiver {
+        writer, delegates, ..
+    } = archiver;
+    let mut batches = writer.manifest.batches.clone();
+    batches.retain(|batch| !writer.manifest.is_damaged(batch.id));
+    batches.sort_by_key(|batch| batch.id);
+    let mut results = delegates
+        .scan(writer, &Scan::CheckSize, batches, &JobProgressTracker::default())
+        .await?;
+    results.retain(|(_, result)| result.is_selected());
+    let changed = results.into_iter().map(|(batch, _)| batch).collect();
+    delegates.scan(writer, &Scan::Verify, changed, progress).await?;
+    writer.commit().await
 }
 
 /// Starts a verification of all batches.
@@ -74,27 +71,20 @@ pub(super) async fn verify_for(
     let mut remaining = manifest.batches.clone();
     remaining.retain(|batch| Some(batch.id) <= manifest.state.verify_next);
     remaining.sort_by_key(|batch| batch.id);
-    let mut confirmed = BTreeSet::<BatchId>::new();
-    while let Some(batch) = remaining.last().copied() {
-        if confirmed.is_empty() {
-            confirmed = Box::pin(archiver.delegates.verify(&archiver.writer, &remaining)).await;
-        }
-        remaining.pop();
-        // Only the writer's own read changes whether a batch counts as damaged.
-        let is_confirmed = confirmed.remove(&batch.id) && !archiver.writer.manifest.is_damaged(batch.id);
-        if is_confirmed {
+    let mut remaining: VecDeque<BackupBatch> = remaining.into_iter().rev().collect();
+    let Archiver {
+        writer, delegates, ..
+    } = archiver;
+    while !remaining.is_empty() && started.elapsed() < duration {
+        for (batch, result) in delegates.scan_next(writer, &Scan::Verify, &mut remaining).await? {
+            if !result.is_damaged() {
+                writer.state_mut().damaged.remove(&batch.id);
+            }
             progress.add_bytes(batch.bytes);
-        } else {
-            verify_batch(archiver, batch.id, progress).await?;
-        }
-        progress.advance(batch.bytes);
-        let is_next_confirmed = remaining.last().is_some_and(|next| confirmed.contains(&next.id));
-        if started.elapsed() >= duration && !is_next_confirmed {
-            break;
+            progress.advance(batch.bytes);
         }
     }
-    let writer = &mut archiver.writer;
-    writer.manifest.state.verify_next = remaining.last().map(|batch| batch.id);
+    writer.manifest.state.verify_next = remaining.front().map(|batch| batch.id);
     if remaining.is_empty() {
         writer.check_pages().await?;
         writer.manifest.state.verified_at = Some(writer.clock.now());
@@ -102,31 +92,17 @@ pub(super) async fn verify_for(
     writer.commit().await
 }
 
-/// Opens every blob of a batch.
-pub(super) async fn read_batch(
-    reader: &BatchReader,
-    progress: &JobProgressTracker,
-) -> Result<(), BackupError> {
-    let mut blobs = reader.read(&reader.index().await?);
-    while let Some((blob, _)) = blobs.try_next().await? {
-        progress.add_bytes(blob.stored_bytes());
+/// Rebuilds the chunk index without the damaged batches, including those that the load finds.
+async fn rebuild_index(archiver: &mut Archiver) -> Result<(), BackupError> {
+    inject_bug!(ReuseDamagedBackupChunks, return Ok(()));
+    loop {
+        let known = archiver.writer.state().damaged.len();
+        archiver.index.clear();
+        archiver.load_index(Duration::MAX).await?;
+        if archiver.writer.state().damaged.len() == known {
+            return Ok(());
+        }
     }
-    Ok(())
-}
-
-/// Opens every blob of a batch, and records whether the batch is damaged.
-pub(super) async fn verify_batch(
-    archiver: &mut Archiver,
-    id: BatchId,
-    progress: &JobProgressTracker,
-) -> Result<(), BackupError> {
-    let reader = BatchReader::new(&archiver.writer.target, id);
-    match read_batch(&reader, progress).await {
-        Ok(()) => _ = archiver.writer.state_mut().damaged.remove(&id),
-        Err(error) if error.is_corruption() => archiver.writer.manifest.on_damage(id, &error),
-        Err(error) => return Err(error),
-    }
-    Ok(())
 }
 
 /// Makes the newest restore point independent of all damaged batches. New copies of chunks also
@@ -135,18 +111,12 @@ pub(super) async fn repair(
     archiver: &mut Archiver,
     progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
-    let writer = &mut archiver.writer;
-    let mut intact_chunks = StoredChunks::load(
-        &writer.target,
-        &mut writer.manifest,
-        archiver.backups.scratch_space(),
-    )
-    .await?;
-    inject_bug!(
-        ReuseDamagedBackupChunks,
-        std::mem::swap(&mut intact_chunks, &mut archiver.chunks)
-    );
-    archiver.chunks = intact_chunks;
+    if let Err(error) = rebuild_index(archiver).await {
+        // A full disk must not stop the archiving of the log.
+        Box::pin(archiver.run(Snapshots::Required, progress)).await?;
+        return Err(error);
+    }
+    let writer = &archiver.writer;
     let mut damaged = writer.manifest.batches.clone();
     damaged.retain(|batch| writer.manifest.is_damaged(batch.id));
     progress.start("copying the intact parts of damaged files", damaged.len() as u64);
@@ -158,11 +128,10 @@ pub(super) async fn repair(
     }
     Box::pin(archiver.run(Snapshots::All, progress)).await?;
     let manifest = &mut archiver.writer.manifest;
-    manifest
-        .state
-        .damaged
-        .values_mut()
-        .for_each(|damage| *damage = Damage::Bypassed);
+    // Damage that was found during the snapshots needs another repair.
+    for batch in &damaged {
+        manifest.state.damaged.insert(batch.id, Damage::Bypassed);
+    }
     damaged.retain(|batch| manifest.state.verify_next.is_none() && is_redundant_snapshot(manifest, batch));
     remove_batches(
         &mut archiver.writer,
@@ -199,25 +168,41 @@ pub(super) async fn remove_replaced_chunks(
     archiver: &mut Archiver,
     progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
-    let writer = &mut archiver.writer;
+    while let Err(error) = Box::pin(try_remove_replaced_chunks(archiver, progress)).await {
+        archiver.delegates.recover(error)?;
+    }
+    Ok(())
+}
+
+async fn try_remove_replaced_chunks(
+    archiver: &mut Archiver,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let Archiver {
+        writer,
+        delegates,
+        index,
+        ..
+    } = archiver;
     let mut damaged = writer.manifest.batches.clone();
     damaged.retain(|batch| batch.kind == BatchKind::Chunks && writer.manifest.is_bypassed(batch.id));
     if damaged.is_empty() || writer.manifest.state.needs_repair() {
         return Ok(());
     }
-    let scratch = archiver.backups.scratch_space();
-    let Some(needed) = referenced_chunks(writer, Some(&archiver.chunks.hashes), scratch, progress).await?
-    else {
+    index.load(writer, delegates, Duration::MAX).await?;
+    let filter = HashFilter::NotIn(index.set().clone());
+    let Some(needed) = referenced_chunks(writer, delegates, filter, progress).await? else {
         return Ok(());
     };
     let mut replaced = Vec::new();
-    for batch in damaged {
-        let is_needed = match intact(BatchReader::new(&writer.target, batch.id).index().await)? {
-            Some(index) => {
-                let (found, _) = needed.partition(index, hash_of).await?;
-                !found.is_empty()
-            }
-            None => !needed.is_unused(),
+    let scan = Scan::Measure(needed.set);
+    for (batch, result) in delegates
+        .scan(writer, &scan, damaged, &JobProgressTracker::default())
+        .await?
+    {
+        let is_needed = match result {
+            ScanResult::Measured { live_bytes, .. } => live_bytes > 0,
+            _ => !needed.is_empty,
         };
         if !is_needed {
             replaced.push(batch.id);
@@ -230,8 +215,14 @@ pub(super) async fn remove_replaced_chunks(
 /// Copies the readable chunks of a damaged batch, which the cluster may no longer have.
 async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError> {
     let reader = BatchReader::new(&archiver.writer.target, id);
-    let index = intact(reader.index().await)?.unwrap_or_default();
-    let (_, index) = archiver.chunks.hashes.partition(index, hash_of).await?;
+    let mut index = intact(reader.index().await)?.unwrap_or_default();
+    index.retain(|blob| hash_of(blob).is_some());
+    let found = archiver
+        .index
+        .contains(&archiver.delegates, &hashes_of(&index))
+        .await?;
+    let index = absent(index, found);
+    let mut copied = Vec::new();
     let packs: Vec<Vec<Blob>> = index
         .chunk_by(|one, next| one.pack == next.pack)
         .map(Vec::from)
@@ -244,7 +235,7 @@ async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError
             for (blob, plain) in intact(reader.open(vec![blob], stored.clone(), 0).await)?.unwrap_or_default()
             {
                 if let Some(hash) = hash_of(&blob) {
-                    archiver.chunks.hashes.insert(hash, ()).await?;
+                    copied.push(hash);
                     batch.add(blob.kind, plain).await?;
                 }
             }
@@ -256,7 +247,8 @@ async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError
     archiver
         .writer
         .commit_batch(batch.finish(BatchKind::Chunks).await?)
-        .await
+        .await?;
+    archiver.index.insert(&archiver.delegates, &copied).await
 }
 
 /// Converts an error for missing or corrupt data to `None`.

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use atoll_core::inject_bug;
 use bytes::Bytes;
-use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion};
+use hyper::StatusCode;
+use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, RetryError, UpdateVersion};
 use serde::de::DeserializeOwned;
 
-use crate::backup::error::BackupError;
+use crate::backup::error::{BackupError, find_source};
 use crate::backup::target::Target;
 
 /// The state of a file when it was read. Contents never repeat, because every blob has a salt.
@@ -108,11 +109,15 @@ impl Target {
             return Ok(current == Some(bytes));
         }
         // A service without conditional writes allows only the comparison.
-        if error.to_string().contains("NotImplemented") || (expected.exists() && expected.e_tag.is_none()) {
+        if is_not_implemented(&error) || (expected.exists() && expected.e_tag.is_none()) {
             return self.put(name, bytes).await.map(|()| true);
         }
         Err(BackupError::access("write", self.describe(name), &error))
     }
+}
+
+fn is_not_implemented(error: &object_store::Error) -> bool {
+    find_source::<RetryError>(error).and_then(RetryError::status) == Some(StatusCode::NOT_IMPLEMENTED)
 }
 
 /// The next contents of a local file.

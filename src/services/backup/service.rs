@@ -43,6 +43,7 @@ use crate::backup::owned_cold::ColdClaim;
 use crate::backup::placement::check_source;
 use crate::backup::restore::Restore;
 use crate::backup::restore_request::RestoreScope;
+use crate::backup::sessions::BackupSessions;
 use crate::backup::sites::Sites;
 use crate::backup::target::Target;
 use crate::backup::verify::verify_with;
@@ -93,6 +94,7 @@ pub struct BackupService {
     /// Limits the objects that a restore transfers without delegating them.
     pub(crate) transfers: Semaphore,
     pub(crate) fetcher: RowFetcher,
+    pub(crate) sessions: BackupSessions,
     pub conditions: Arc<Conditions>,
     pub sites: Arc<Sites>,
     /// `None` in a placement's engine, and in a region without a cold store.
@@ -398,6 +400,7 @@ impl LeaderWorker for RestoreGuardWorker {
     }
 
     async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
+        self.backups.sessions.discard_abandoned();
         self.backups.report_uncovered_placements();
         self.backups.report_removed_writers();
         self.backups.confirm_closure().await;

@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::backup::envelope::{BlobCipher, BlobOpenError};
-use crate::backup::error::BackupError;
+use crate::backup::error::{BackupError, find_source};
 use crate::backup::io::BackupIo;
 
 const KEY_BYTES_MIN: usize = 32;
@@ -97,8 +97,7 @@ impl Target {
         match reading.await {
             Ok(bytes) => Ok(bytes),
             Err(object_store::Error::NotFound { .. }) => Err(BackupError::Missing(self.describe(path))),
-            // A disk reports an unreadable sector as `EIO`.
-            Err(error) if error.to_string().contains("(os error 5)") => Err(self.corrupt(path, error)),
+            Err(error) if is_unreadable_sector(&error) => Err(self.corrupt(path, error)),
             Err(error) => {
                 if let Some(end) = end
                     && self
@@ -191,6 +190,11 @@ impl Target {
         let plain = self.open_blob(path, 0, stored)?;
         codec::decode("its content", &plain).map_err(|error| self.corrupt(path, error))
     }
+}
+
+fn is_unreadable_sector(error: &object_store::Error) -> bool {
+    const EIO: i32 = 5;
+    find_source::<std::io::Error>(error).and_then(std::io::Error::raw_os_error) == Some(EIO)
 }
 
 /// Removes a local directory if it exists.

@@ -1,4 +1,4 @@
-//! Backups whose object data is copied and verified by several nodes.
+//! Backups that are written, verified and pruned by several nodes.
 
 use std::fs;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use object_store::ObjectStore;
 use tempfile::{TempDir, tempdir};
 use tokio::time::sleep;
 
-use super::backup::{WRITER, large_files, run, table};
+use super::backup::{WRITER, finish, large_files, run, table};
 use crate::harness::objects::content;
 use crate::harness::{ClusterNode, TestCluster, until};
 
@@ -31,16 +31,20 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Default)]
 struct KeyFile {
     reads: AtomicUsize,
-    is_stalled: AtomicBool,
+    /// The number of the first read that stalls, or 0.
+    stalls_from: AtomicUsize,
+    /// Number of sets of hashes that have spilled to the disk.
+    spills: AtomicUsize,
+    is_disk_full: AtomicBool,
     is_wrong: AtomicBool,
 }
 
 impl BackupIo for KeyFile {
     fn read_secret<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {
         Box::pin(async move {
-            self.reads.fetch_add(1, Ordering::SeqCst);
-            if self.is_stalled.load(Ordering::SeqCst) {
-                std::future::pending::<()>().await;
+            let number = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
+            while (1..=number).contains(&self.stalls_from.load(Ordering::SeqCst)) {
+                sleep(Duration::from_millis(5)).await;
             }
             Ok(vec![u8::from(self.is_wrong.load(Ordering::SeqCst)); 32])
         })
@@ -55,6 +59,12 @@ impl BackupIo for KeyFile {
     }
 
     fn create_scratch(&self, parent: &Path, reserve_bytes: u64) -> Result<ScratchStore, BackupError> {
+        self.spills.fetch_add(1, Ordering::SeqCst);
+        let reserve_bytes = if self.is_disk_full.load(Ordering::SeqCst) {
+            1 << 55
+        } else {
+            reserve_bytes
+        };
         system_io().create_scratch(parent, reserve_bytes)
     }
 
@@ -80,12 +90,20 @@ async fn create_idle_backup(node: &ClusterNode) {
 
 /// Starts three nodes with objects that are not archived yet.
 async fn start(target: &TempDir) -> (TestCluster, [Delegate; 2]) {
+    start_with(target, "").await
+}
+
+async fn start_with(target: &TempDir, options: &str) -> (TestCluster, [Delegate; 2]) {
     let names = ["us-1", "us-2", "us-3"];
     let keys: [Arc<KeyFile>; 3] = Default::default();
     let installed = keys.clone();
     let cluster = TestCluster::builder()
         .region("us", 3)
-        .tables(&table(target, &format!("{WRITER}\nkey_file = '/backup.key'")))
+        .partitions(16)
+        .tables(&table(
+            target,
+            &format!("{WRITER}\nkey_file = '/backup.key'\n{options}"),
+        ))
         .ports(move |node, mut ports| {
             let index = names.iter().position(|name| *name == node).unwrap();
             ports.backup_io = Arc::<KeyFile>::clone(&installed[index]);
@@ -118,9 +136,12 @@ async fn start(target: &TempDir) -> (TestCluster, [Delegate; 2]) {
 
 /// Returns the number of objects' worth of data that a node has added to the backup.
 fn copied(cluster: &TestCluster, delegate: &Delegate) -> usize {
-    let node = cluster.node(&delegate.name);
+    written_bytes(cluster.node(&delegate.name)) / OBJECT_BYTES
+}
+
+fn written_bytes(node: &ClusterNode) -> usize {
     let counts = node.handles().counters.backups.get("main".parse().unwrap());
-    counts.written_bytes.get() as usize / OBJECT_BYTES
+    counts.written_bytes.get() as usize
 }
 
 async fn assert_restorable(node: &ClusterNode) {
@@ -161,7 +182,7 @@ async fn other_nodes_copy_chunks_once_and_find_damage() {
 async fn backup_is_complete_after_a_node_is_lost_during_its_task() {
     let target = tempdir().unwrap();
     let (mut cluster, [lost, healthy]) = start(&target).await;
-    lost.key.is_stalled.store(true, Ordering::SeqCst);
+    lost.key.stalls_from.store(1, Ordering::SeqCst);
     let create = "POST /v1/cluster/backups/main/create";
     cluster.node(&healthy.name).api(create, &[], "").await.expect(202);
     until(async || lost.key.reads.load(Ordering::SeqCst) > 0).await;
@@ -184,6 +205,131 @@ async fn node_with_another_key_adds_nothing() {
     assert!(wrong.key.reads.load(Ordering::SeqCst) > 0);
     assert_eq!(copied(&cluster, &wrong), before);
     assert!(copied(&cluster, &healthy) >= OBJECTS.end / 2);
+    assert_restorable(node).await;
+    cluster.stop().await;
+}
+
+/// Returns the number of objects' worth of data in the backup.
+fn stored_objects(target: &TempDir) -> usize {
+    let files = large_files(target).into_iter().flat_map(fs::metadata);
+    files.map(|file| file.len() as usize).sum::<usize>() / OBJECT_BYTES
+}
+
+async fn upload(node: &ClusterNode, keys: impl Iterator<Item = usize>) {
+    for key in keys {
+        let body = content(&key.to_string(), OBJECT_BYTES);
+        node.s3(&format!("PUT /photos/{key}"), &[], &body)
+            .await
+            .expect(200);
+    }
+}
+
+/// Starts a job, and stalls the first task of `paused` after `progress` has changed. Restarts
+/// `victim` meanwhile, and waits for the job to succeed.
+async fn restart_during(
+    cluster: &mut TestCluster,
+    [victim, paused]: &[Delegate; 2],
+    operation: &str,
+    progress: impl Fn(&TestCluster) -> usize,
+) {
+    let KeyFile {
+        reads, stalls_from, ..
+    } = &*paused.key;
+    let before = progress(cluster);
+    stalls_from.store(reads.load(Ordering::SeqCst) + 1, Ordering::SeqCst);
+    let request = format!("POST /v1/cluster/backups/main/{operation}");
+    let job = cluster[0].api(&request, &[], "").await.expect(202).json();
+    loop {
+        until(async || reads.load(Ordering::SeqCst) >= stalls_from.load(Ordering::SeqCst)).await;
+        if progress(cluster) != before {
+            break;
+        }
+        stalls_from.fetch_add(1, Ordering::SeqCst);
+    }
+    cluster.stop_node(&victim.name).await;
+    cluster.start_nodes(&[&victim.name]).await;
+    stalls_from.store(0, Ordering::SeqCst);
+    let node = cluster.node(&paused.name);
+    let status = format!("GET /v1/cluster/backup-jobs/{}", job["id"].as_str().unwrap());
+    until(async || node.api(&status, &[], "").await.json()["state"] == "succeeded").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn snapshots_are_divided_and_survive_a_restart() {
+    let target = tempdir().unwrap();
+    let (mut cluster, delegates) = start(&target).await;
+    run(&cluster[0], "create").await;
+    let stored = stored_objects(&target);
+    for delegate in &delegates {
+        assert!(
+            delegate.key.spills.load(Ordering::SeqCst) > 0,
+            "no share of the index"
+        );
+    }
+    let before = [0, 1, 2].map(|index| written_bytes(&cluster[index]));
+    run(&cluster[0], "create?snapshot=true").await;
+    let added = [0, 1, 2].map(|index| written_bytes(&cluster[index]) - before[index]);
+    let total: usize = added.iter().sum();
+    assert!(added.iter().all(|bytes| *bytes > total / 6), "{added:?}");
+
+    let progress = |cluster: &TestCluster| written_bytes(cluster.node(&delegates[1].name));
+    restart_during(&mut cluster, &delegates, "create?snapshot=true", progress).await;
+    assert_eq!(stored_objects(&target), stored, "chunks were copied again");
+    assert_restorable(&cluster[0]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn prune_keeps_the_chunks_whose_references_a_restart_has_lost() {
+    let target = tempdir().unwrap();
+    let (mut cluster, delegates) = start_with(&target, "retention_ms = 1000").await;
+    run(&cluster[0], "create").await;
+    for key in OBJECTS.step_by(8) {
+        cluster[0]
+            .s3(&format!("DELETE /photos/{key}"), &[], "")
+            .await
+            .expect(204);
+    }
+    run(&cluster[0], "create?snapshot=true").await;
+    // Lets the earlier restore points expire.
+    sleep(Duration::from_secs(2)).await;
+    let progress = |_: &TestCluster| delegates[1].key.spills.load(Ordering::SeqCst);
+    restart_during(&mut cluster, &delegates, "prune?repack=true", progress).await;
+    assert_eq!(stored_objects(&target), OBJECTS.end / 8 * 7);
+    run(&cluster[0], "verify").await;
+    // No share may still list the pruned chunks.
+    upload(&cluster[0], OBJECTS.step_by(8)).await;
+    run(&cluster[0], "create").await;
+    assert_restorable(&cluster[0]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn log_is_archived_without_disk_space_for_the_index() {
+    let target = tempdir().unwrap();
+    let io = Arc::<KeyFile>::default();
+    let installed = Arc::clone(&io);
+    let cluster = TestCluster::single_node()
+        .tables(&table(&target, WRITER))
+        .ports(move |_, mut ports| {
+            ports.backup_io = Arc::<KeyFile>::clone(&installed);
+            ports
+        })
+        .start_with_bucket()
+        .await;
+    let node = &cluster[0];
+    create_idle_backup(node).await;
+    io.is_disk_full.store(true, Ordering::SeqCst);
+    for keys in [0..128, 128..OBJECTS.end] {
+        upload(node, keys.clone()).await;
+        let job = finish(node, "create").await;
+        assert!(job["message"].as_str().unwrap().contains("chunk index"), "{job}");
+        assert!(stored_objects(&target) >= keys.end);
+    }
+    io.is_disk_full.store(false, Ordering::SeqCst);
     assert_restorable(node).await;
     cluster.stop().await;
 }

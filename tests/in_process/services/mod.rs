@@ -4,6 +4,7 @@ pub(crate) mod backup;
 mod backup_claim;
 mod backup_delegation;
 mod backup_placement;
+mod divided_jobs;
 mod dns;
 mod feeds;
 mod redaction;

@@ -19,10 +19,10 @@ use atoll_core::format::{
 use atoll_core::model::RequestError;
 use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_objects::ReadObject;
 use atoll_objects::chunks::{ChunkReads, ChunkReplicator, LocalChunks, QuorumChunks};
 use atoll_objects::delegation::{Task as _, TaskKind};
 use atoll_objects::erasure_coding::PackRegion;
+use atoll_objects::{CheckVersions, MissingObjects, ReadObject};
 use atoll_runtime::env::Stream;
 use atoll_runtime::telemetry::{NodeCounters, Violation, Violations};
 use atoll_services::admin::{
@@ -97,6 +97,11 @@ impl PeerHandler {
             TaskKind::RestoreObject => RestoreObject::serve(&self.backups, task).await,
             TaskKind::ReadObject => ReadObject::serve(&self.backups.objects, task).await,
             TaskKind::ImportVersion => ImportVersion::serve(&self.api.s3, task).await,
+            TaskKind::CheckVersions => {
+                let delegator = Arc::clone(&self.backups.delegator);
+                let scanner = MissingObjects::new(self.backups.objects.clone(), delegator);
+                CheckVersions::serve(&scanner, task).await
+            }
         }
     }
 

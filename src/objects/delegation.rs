@@ -28,7 +28,7 @@ pub const TASKS_PER_NODE: usize = 8;
 /// Maximum number of concurrent tasks of a job, which bounds the memory of its coordinator.
 const TASKS_MAX: usize = 256;
 /// Size below which transferring the data costs little more than delegating the transfer.
-const TASK_BYTES_MIN: u64 = 128 << 10;
+pub(crate) const TASK_BYTES_MIN: u64 = 128 << 10;
 /// Time allowed for a task, in addition to the time for its data.
 const BASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Transfer rate below which a task times out.
@@ -47,6 +47,7 @@ pub enum TaskKind {
     RestoreObject,
     ReadObject,
     ImportVersion,
+    CheckVersions,
 }
 
 impl TaskKind {

@@ -83,7 +83,7 @@ pub(crate) use failed_uploads::FailedUploads;
 pub use frames::Sealer;
 pub use garbage::GarbageCollector;
 pub use lifecycle::Lifecycle;
-pub use missing::{MissingObject, MissingObjects, ReadObject, ScanDepth, ScanPosition};
+pub use missing::{CheckVersions, MissingObject, MissingObjects, ReadObject, ScanDepth, ScanPosition};
 pub(crate) use orphaned_uploads::OrphanedUploads;
 pub(crate) use pull::ChunkPuller;
 pub(crate) use pull_worker::PullWorker;

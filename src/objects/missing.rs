@@ -18,16 +18,15 @@ use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join, join_all};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::chunks::{ChunkReplicator, ChunkSource};
-use crate::delegation::{Delegator, Task, TaskKind};
+use crate::delegation::{Delegator, TASK_BYTES_MIN, Task, TaskKind};
 use crate::service::Objects;
 
-/// Number of versions that this node checks concurrently, which hides the latency of other nodes.
+/// Number of versions that each node checks concurrently, which hides the latency of other nodes.
 const CONCURRENT_VERSIONS_MAX: usize = 16;
 /// Time after which a page ends early, so that large objects or slow nodes cause no client timeout.
 const PAGE_DURATION: Duration = Duration::from_secs(2);
@@ -41,7 +40,7 @@ pub struct ScanPosition {
 }
 
 /// The extent to which a scan checks each version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScanDepth {
     Locate,
     /// Also reads every chunk, and checks it against its hash.
@@ -114,6 +113,32 @@ impl Task for ReadObject {
     }
 }
 
+/// A request to check a share of a scan's page.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CheckVersions {
+    bucket: Namespace,
+    entries: Vec<ObjectEntry>,
+    depth: ScanDepth,
+}
+
+impl Task for CheckVersions {
+    const KIND: TaskKind = TaskKind::CheckVersions;
+    type Context = MissingObjects;
+    /// Whether no data is missing.
+    type Output = bool;
+
+    fn execute(self, scanner: &MissingObjects) -> BoxFuture<'_, RpcResult<bool>> {
+        Box::pin(async move {
+            let admission = scanner.objects.records.executor.admitter.admit(0, None)?;
+            scanner.catch_up(&admission).await?;
+            let missing = scanner
+                .check_all(&self.bucket, &self.entries, self.depth, &admission)
+                .await?;
+            Ok(missing.is_empty())
+        })
+    }
+}
+
 /// Scans the region's objects for missing data.
 pub struct MissingObjects {
     objects: Objects,
@@ -145,18 +170,22 @@ impl MissingObjects {
         let listing = self.list(&bucket, after, limit, admission).await?;
         let mut page = ScannedPage::default();
         let mut entry = listing.next;
-        let local = Semaphore::new(CONCURRENT_VERSIONS_MAX);
-        let concurrency = match depth {
-            ScanDepth::Locate => CONCURRENT_VERSIONS_MAX,
-            ScanDepth::Read => CONCURRENT_VERSIONS_MAX.max(self.delegator.concurrency(ReadObject::KIND)),
-        };
-        for entries in listing.entries.chunks(concurrency) {
-            let checks: Vec<_> = entries
-                .iter()
-                .map(|entry| self.check(&bucket, entry, depth, &local, admission))
+        let nodes = self.delegator.available(CheckVersions::KIND).len() + 1;
+        for entries in listing.entries.chunks(nodes * CONCURRENT_VERSIONS_MAX) {
+            let (local, rest) = entries.split_at(entries.len().min(CONCURRENT_VERSIONS_MAX));
+            let shares = rest.chunks(CONCURRENT_VERSIONS_MAX);
+            let tasks: Vec<_> = shares
+                .clone()
+                .map(|share| self.delegate(&bucket, share, depth))
                 .collect();
-            for missing in join_all(checks).await {
-                page.missing.extend(missing?);
+            let (missing, confirmed) =
+                join(self.check_all(&bucket, local, depth, admission), join_all(tasks)).await;
+            page.missing.extend(missing?);
+            for (share, is_complete) in shares.zip(confirmed) {
+                if !is_complete {
+                    page.missing
+                        .extend(self.check_all(&bucket, share, depth, admission).await?);
+                }
             }
             page.checked += entries.len();
             if Instant::now() >= deadline {
@@ -166,6 +195,56 @@ impl MissingObjects {
         }
         page.next = Some(ScanPosition { bucket, entry });
         Ok(page)
+    }
+
+    /// Returns whether another node has found all data of the entries.
+    async fn delegate(&self, bucket: &Namespace, entries: &[ObjectEntry], depth: ScanDepth) -> bool {
+        // The lookups justify a task even if it reads no data.
+        let mut bytes = TASK_BYTES_MIN;
+        for entry in entries {
+            if let ListedObject::Version { summary, .. } = &entry.item
+                && depth == ScanDepth::Read
+            {
+                bytes += summary.size;
+            }
+        }
+        let Some(node) = self.delegator.assign(CheckVersions::KIND, bytes) else {
+            return false;
+        };
+        let task = CheckVersions {
+            bucket: bucket.clone(),
+            entries: entries.to_vec(),
+            depth,
+        };
+        node.run(task).await == Some(true)
+    }
+
+    async fn check_all(
+        &self,
+        bucket: &Namespace,
+        entries: &[ObjectEntry],
+        depth: ScanDepth,
+        admission: &Admission,
+    ) -> Result<Vec<MissingObject>, RequestError> {
+        let checks: Vec<_> = entries
+            .iter()
+            .map(|entry| self.check(bucket, entry, depth, admission))
+            .collect();
+        join_all(checks)
+            .await
+            .into_iter()
+            .filter_map(Result::transpose)
+            .collect()
+    }
+
+    async fn catch_up(&self, admission: &Admission) -> Result<(), RequestError> {
+        // A node with outdated settings would skip buckets and report success.
+        let barrier = Query::Barrier {
+            namespace: Namespace::system(),
+            key: None,
+        };
+        self.read(&Namespace::system(), barrier, admission).await?;
+        Ok(())
     }
 
     /// Returns the bucket to scan and the position in it, or `None` after the last bucket.
@@ -178,12 +257,7 @@ impl MissingObjects {
             Some(ScanPosition { bucket, entry: None }) => Some(bucket),
             Some(ScanPosition { bucket, entry }) => return Ok(Some((bucket, entry))),
             None => {
-                // A node with outdated settings would skip buckets and report success.
-                let barrier = Query::Barrier {
-                    namespace: Namespace::system(),
-                    key: None,
-                };
-                self.read(&Namespace::system(), barrier, admission).await?;
+                self.catch_up(admission).await?;
                 None
             }
         };
@@ -235,7 +309,6 @@ impl MissingObjects {
         bucket: &Namespace,
         entry: &ObjectEntry,
         depth: ScanDepth,
-        local: &Semaphore,
         admission: &Admission,
     ) -> Result<Option<MissingObject>, RequestError> {
         let ListedObject::Version { summary, is_current } = &entry.item else {
@@ -256,12 +329,6 @@ impl MissingObjects {
             // The version was deleted after it was listed.
             return Ok(None);
         };
-        if depth == ScanDepth::Read
-            && ReadObject::delegate(&self.delegator, bucket, &key, &view.version).await
-        {
-            return Ok(None);
-        }
-        let _permit = local.acquire().await;
         // A failed read marks the corrupt copies, which the search below then excludes.
         if depth == ScanDepth::Read
             && Box::pin(self.objects.read_back(bucket, &key, &view.version))

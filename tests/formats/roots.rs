@@ -46,6 +46,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_services::backup::manifest::Root>();
     sampler.add::<atoll_api::s3::import::ImportProgress>();
     sampler.add::<atoll_api::s3::import::ImportVersion>();
+    sampler.add::<atoll_objects::CheckVersions>();
     sampler.add::<atoll_objects::ReadObject>();
     sampler.add::<atoll_objects::delegation::TaskKind>();
     sampler.add::<atoll_services::backup::RestoreObject>();

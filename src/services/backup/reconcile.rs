@@ -261,7 +261,7 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
-    /// Marks the live rows that need no write, and deletes those that the image does not have.
+    /// Marks the live rows that need no write, and deletes the rows that the image does not have.
     async fn mark_or_delete(&self, live: Vec<Event>) -> Result<(), BackupError> {
         let Comparison {
             equal,

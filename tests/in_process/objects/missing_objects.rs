@@ -106,3 +106,23 @@ async fn data_is_lost_only_if_every_node_has_responded() {
     assert_eq!(scan(&cluster[0], 1000).await, (4, json!([])));
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_objects_are_found_in_the_share_of_another_node() {
+    let mut cluster = TestCluster::builder().region("us", 3).start_with_bucket().await;
+    // These keys fill the first two shares.
+    for key in 0..32 {
+        cluster[0]
+            .s3(&format!("PUT /photos/{key}"), &[], "data")
+            .await
+            .expect(200);
+    }
+    write_objects(&cluster[0]).await;
+    assert_eq!(scan(&cluster[0], 1000).await, (36, expected("lost", &[]).1));
+    cluster.stop_node("us-3").await;
+    assert_eq!(
+        scan(&cluster[0], 1000).await,
+        (36, expected("unknown", &["us-3"]).1)
+    );
+    cluster.stop().await;
+}

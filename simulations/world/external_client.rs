@@ -52,6 +52,11 @@ impl BackupIo for ExternalClient {
         })
     }
 
+    /// Divides the larger restores into slices.
+    fn image_bytes_max(&self) -> u64 {
+        16 << 10
+    }
+
     fn blocking(&self) -> BlockingWork {
         BlockingWork::Inline
     }

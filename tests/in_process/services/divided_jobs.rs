@@ -273,7 +273,6 @@ async fn other_nodes_restore_the_objects_of_a_closed_cluster() {
     source.stop().await;
     let (clone, peers) = start(|nodes| builder(&target, READER, nodes)).await;
     assert_eq!(run(&clone[0], "restore?all=true").await["written"], KEYS.len());
-    // A failed task would have excluded its node from the remaining objects.
     assert!(take_reads(&peers) >= KEYS.len());
     assert_has_objects(&clone[0], "photos").await;
     assert_eq!(

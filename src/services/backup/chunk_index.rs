@@ -85,9 +85,12 @@ impl ChunkIndex {
         let members = delegates.members();
         self.set.shares.retain(|node, _| members.contains(node));
         self.remove_lost_shares(delegates).await;
-        delegates
-            .add_shares(writer, &mut self.set, SetRole::Stored)
-            .await?;
+        // A node that keeps failing and returning must not restart a long load forever.
+        if self.unread.is_empty() || !self.set.shares.contains_key(&delegates.local()) {
+            delegates
+                .add_shares(writer, &mut self.set, SetRole::Stored)
+                .await?;
+        }
         if self.loading.as_ref() != Some(&self.set) {
             self.filter = match self.loading.replace(self.set.clone()) {
                 Some(previous) if self.unread.is_empty() => HashFilter::MovedSince(previous),

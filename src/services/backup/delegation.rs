@@ -236,7 +236,7 @@ impl Delegates {
         }
     }
 
-    /// Executes work on a member. The manifest must not be committed meanwhile.
+    /// Executes work on a member. The manifest must not be committed concurrently.
     pub(super) fn run<'a>(
         &'a self,
         writer: &'a ManifestWriter,

@@ -92,7 +92,7 @@ pub(super) async fn verify_for(
     writer.commit().await
 }
 
-/// Rebuilds the chunk index without the damaged batches, including those that the load finds.
+/// Rebuilds the chunk index without the damaged batches, even if the load finds more damage.
 async fn rebuild_index(archiver: &mut Archiver) -> Result<(), BackupError> {
     inject_bug!(ReuseDamagedBackupChunks, return Ok(()));
     loop {

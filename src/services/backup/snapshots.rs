@@ -1,6 +1,6 @@
 //! Takes snapshots of several partitions at once, each on a node that holds the partition.
 //!
-//! The log is not archived meanwhile, because a restore replays only the batches after a snapshot.
+//! Log archiving waits for the commits, because a restore replays only the batches after a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -272,13 +272,8 @@ impl Archiver {
             && self.verify_interval() <= self.config.snapshot_interval;
         while !due.is_empty() {
             let assigned = snapshots::assign(self, &due);
-            if snapshots == Snapshots::All {
-                // The snapshot records the missing chunks again, except for those of deleted objects.
-                let missing = &mut self.writer.header_mut().missing_chunks;
-                missing.retain(|(chunk, _)| assigned.values().all(|partition| *partition != chunk.partition));
-            }
             let count = assigned.len();
-            let finished = Box::pin(snapshots::take(self, assigned, progress)).await?;
+            let finished = Box::pin(snapshots::take(self, assigned, snapshots, progress)).await?;
             due.retain(|partition| !finished.contains(partition));
             progress.advance(finished.len() as u64);
             // A snapshot with an incomplete index would copy stored chunks again.

@@ -278,7 +278,11 @@ impl Delegates {
 
     /// Suspends a node's tasks with exponential backoff. The writer always remains a member.
     pub(super) fn exclude(&self, node: NodeId, error: &BackupError) {
-        self.delegator.on_failure(node, TaskKind::WriteBackup, error);
+        if node == self.local() {
+            tracing::warn!(backup = %self.backup, %error, "a backup task failed on the writer");
+        } else {
+            self.delegator.on_failure(node, TaskKind::WriteBackup, error);
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! state by a random ID, so they fail after a restart or a replacement.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use atoll_core::model::RequestError;
@@ -154,8 +155,10 @@ impl BackupSessions {
 
     /// Removes a snapshot for the duration of a request, so that an error or a cancellation ends it.
     fn take_snapshot(&self, backup: BackupName, batch: BatchId) -> Result<Box<SnapshotCopy>, BackupError> {
-        let copy = self.snapshots.lock().remove(&backup);
-        copy.filter(|copy| copy.id == batch).ok_or_else(state_lost)
+        match self.snapshots.lock().entry(backup) {
+            Entry::Occupied(entry) if entry.get().id == batch => Ok(entry.remove()),
+            _ => Err(state_lost()),
+        }
     }
 
     /// Releases the database snapshots of a failed writer, which would keep erased rows on disk.

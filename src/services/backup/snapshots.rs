@@ -9,12 +9,13 @@ use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::services::backup::{BackupBatch, BatchId};
 use futures_util::future::join_all;
 
-use crate::backup::archiver::Archiver;
+use crate::backup::archiver::{Archiver, Snapshots};
 use crate::backup::batch::{BatchReader, ChunkHash};
 use crate::backup::error::BackupError;
 use crate::backup::manifest::Reference;
 use crate::backup::sessions::SessionRequest;
 use crate::backup::sharded_set::HASHES_PER_REQUEST;
+use crate::backup::storing::MISSING_MAX;
 use crate::backup::task::{BackupTaskOutcome, Work, unexpected_outcome};
 use crate::jobs::JobProgressTracker;
 
@@ -49,6 +50,8 @@ struct RunningSnapshot {
     step: u64,
     /// References that the node must add before its next step.
     references: Vec<ChunkHash>,
+    /// The partition's missing chunks that the snapshot has not needed so far.
+    obsolete: BTreeSet<ChunkHash>,
 }
 
 enum SnapshotStatus {
@@ -105,16 +108,22 @@ impl RunningSnapshot {
 pub(super) async fn take(
     archiver: &mut Archiver,
     assigned: BTreeMap<NodeId, PartitionId>,
+    selection: Snapshots,
     progress: &JobProgressTracker,
 ) -> Result<Vec<PartitionId>, BackupError> {
     let mut running = Vec::new();
     for (node, partition) in assigned {
+        let obsolete = match selection {
+            Snapshots::All => missing_chunks_to_recheck(archiver, partition),
+            Snapshots::Required | Snapshots::Due => BTreeSet::new(),
+        };
         running.push(RunningSnapshot {
             node,
             partition,
             batch: archiver.writer.reserve_batch(),
             step: 0,
             references: Vec::new(),
+            obsolete,
         });
     }
     let mut finished = Vec::new();
@@ -132,13 +141,23 @@ pub(super) async fn take(
                 Ok(SnapshotStatus::NeedsChunks(chunks)) => {
                     let (lists, data): (Vec<_>, Vec<_>) =
                         chunks.into_iter().partition(|chunk| chunk.is_manifest);
-                    needed.extend(data);
                     snapshot.references = archiver.store_chunks(lists, progress).await?.hashes;
+                    for chunk in &data {
+                        snapshot.obsolete.remove(&ChunkHash::from(chunk.id));
+                    }
+                    for hash in &snapshot.references {
+                        snapshot.obsolete.remove(hash);
+                    }
+                    needed.extend(data);
                     running.push(snapshot);
                 }
                 Ok(SnapshotStatus::Sealed(batch, vector)) => {
                     progress.add_bytes(batch.bytes);
                     archiver.add_snapshot(batch, &vector)?;
+                    archiver.writer.header_mut().missing_chunks.retain(|(chunk, _)| {
+                        chunk.partition != snapshot.partition
+                            || !snapshot.obsolete.contains(&ChunkHash::from(chunk.id))
+                    });
                     finished.push(snapshot.partition);
                 }
                 Err(error) => {
@@ -157,6 +176,19 @@ pub(super) async fn take(
         exclude_failed_nodes(archiver, failures).await?;
     }
     Ok(finished)
+}
+
+/// Returns a partition's missing chunks, which may belong to deleted objects.
+fn missing_chunks_to_recheck(archiver: &mut Archiver, partition: PartitionId) -> BTreeSet<ChunkHash> {
+    let missing = &mut archiver.writer.header_mut().missing_chunks;
+    // A full list could not report that the snapshot is missing other chunks.
+    if missing.len() >= MISSING_MAX
+        && let Some(index) = missing.iter().position(|(chunk, _)| chunk.partition == partition)
+    {
+        missing.remove(index);
+    }
+    let chunks = missing.iter().filter(|(chunk, _)| chunk.partition == partition);
+    chunks.map(|(chunk, _)| chunk.id.into()).collect()
 }
 
 /// Excludes the nodes that have caused snapshots to fail. Fails if the writer is one of them.

@@ -18,7 +18,7 @@ use crate::backup::snapshot_copy::listed_in;
 use crate::jobs::JobProgressTracker;
 
 /// Maximum number of missing chunks that are retried. The next snapshot retries all others.
-const MISSING_MAX: usize = 4096;
+pub(super) const MISSING_MAX: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct StoredReferences {

@@ -86,6 +86,8 @@ enum Duty {
     Write,
     #[strum(to_string = "verified")]
     Verify,
+    #[strum(to_string = "pruned")]
+    Prune,
 }
 
 impl LeaderWorker for ArchiveWorker {
@@ -230,6 +232,7 @@ impl ArchiveWorker {
         self.archive_at = Instant::now();
         self.clear_failure(Duty::Write);
         self.clear_failure(Duty::Verify);
+        self.clear_failure(Duty::Prune);
         self.failures = 0;
         self.backups.publish(self.config.name, None);
         self.backups.conditions.set_backup(self.config.name, None);
@@ -245,7 +248,7 @@ impl ArchiveWorker {
         self.report(Duty::Write, failures >= FAILURES_REPORTED);
     }
 
-    /// Reports to health whether the backup cannot be written or verified.
+    /// Reports to health whether the backup cannot be written, verified or pruned.
     fn report(&self, action: Duty, is_failing: bool) {
         let name = self.config.name;
         let condition = is_failing.then(|| Condition {
@@ -275,6 +278,12 @@ impl ArchiveWorker {
         };
         let size_before = archiver.writer.manifest.size_bytes();
         let result = Box::pin(self.execute(&mut archiver, step, progress)).await;
+        if matches!(step, Step::Prune { .. }) {
+            // The disk can have space for the chunk index, but not for a prune's references.
+            let has_no_space =
+                matches!(&result, Err(error @ BackupError::ShareLost { .. }) if !error.is_transient());
+            self.report(Duty::Prune, has_no_space);
+        }
         let counts = self.counters.backups.get(self.config.name);
         counts
             .written_bytes

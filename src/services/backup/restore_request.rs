@@ -143,6 +143,18 @@ impl RestoreRequest {
         !self.is_dry_run && !other.is_dry_run && !are_disjoint
     }
 
+    /// Returns whether the restore copies rows from or to a namespace, or any namespace of a tenant.
+    pub(crate) fn copies_rows_of(&self, namespace: &Namespace) -> bool {
+        let is_in_scope = match &self.scope {
+            RestoreScope::Cluster { .. } => true,
+            RestoreScope::Namespace {
+                source, destination, ..
+            } => namespace.covers(source) || namespace.covers(destination),
+            RestoreScope::LostObjects { .. } => false,
+        };
+        is_in_scope && !self.is_dry_run
+    }
+
     pub(super) fn principal(&self) -> Principal {
         // A full restore closes the cluster to every principal except `Store`. A live restore needs
         // `Operator`, because requests from `Store` are never forwarded to a home region.

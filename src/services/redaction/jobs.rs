@@ -26,7 +26,8 @@ use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::{Database, NodeChunks};
 use tokio::sync::Notify;
 
-use crate::jobs::LeaderWorker;
+use crate::backup::{BackupJobRecord, JobKind};
+use crate::jobs::{JobId, LeaderWorker, QueuedJob as _};
 use crate::redaction::copies::{self, DeletedCopies};
 use crate::redaction::records::{ErasureRecords, Pending};
 
@@ -93,11 +94,43 @@ impl ErasureService {
         }
         self.check_engine(&scope)?;
         self.namespaces.check_no_object_lock(&scope.namespace)?;
+        Box::pin(self.catch_up()).await;
+        self.check_no_restore(&scope)?;
         let vectors = self.writer.verified_vectors().await?;
+        // Collecting the vectors can take long enough for a restore to start.
+        self.check_no_restore(&scope)?;
         let dropped = self.dropped_through(admin.tenant);
         check_limits(&self.records.pending()?.erasures, admin.tenant, dropped)?;
         let id = ErasureId::new(self.clock.now(), self.entropy.next_u64());
         self.start(id, scope, vectors).await
+    }
+
+    /// Returns an unfinished restore that may write keys of `scope`. A cutoff must follow its writes,
+    /// because a restore skips only the erasures that precede its start.
+    fn conflicting_restore(&self, scope: &ErasureScope) -> Result<Option<JobId>, RequestError> {
+        let store = self.database.store.as_ref();
+        let tables = BackupJobRecord::STORE;
+        for job in tables.pending.all(store)? {
+            if let JobKind::Restore(request) = &job.kind
+                && request.copies_rows_of(&scope.namespace)
+                && self.peers.list().is_voter(&job.region)
+                && tables.finished.get(store, &job.id)?.is_none()
+            {
+                return Ok(Some(job.id));
+            }
+        }
+        Ok(None)
+    }
+
+    fn check_no_restore(&self, scope: &ErasureScope) -> Result<(), RequestError> {
+        let Some(job) = self.conflicting_restore(scope)? else {
+            return Ok(());
+        };
+        Err(RequestError::Conflict(format!(
+            "a running restore could write the erased keys again, so nothing was changed: repeat the \
+             request after backup job {} has finished",
+            self.engine.qualify(job)
+        )))
     }
 
     /// Returns the highest ID that an erasure of a tenant's predecessors can have.
@@ -288,6 +321,7 @@ impl ErasureService {
                     .write(id, &[ErasurePart::Placement(placement, Some(receipt))])
                     .await?;
             } else if pending.iter().all(|started| started.id != id)
+                && self.conflicting_restore(&erasure.job.scope)?.is_none()
                 && self
                     .namespaces
                     .check_no_object_lock(&erasure.job.scope.namespace)
@@ -375,6 +409,9 @@ impl ErasureService {
         // The writes of a region that has left the cluster are final, so the executor has them all.
         let is_owed = |region: &RegionId| *region == local || (is_executor && !members.contains(region));
         let owed: Vec<RegionId> = erasure.unconfirmed().filter(is_owed).collect();
+        if owed.contains(&local) && self.conflicting_restore(&erasure.job.scope)?.is_some() {
+            return Ok(());
+        }
         for region in owed {
             let vectors = self.writer.verified_vectors().await?;
             parts.push(ErasurePart::Cutoff(region, erasure.cutoff_from(region, vectors)));

@@ -266,6 +266,23 @@ async fn sliced_restore_changes_exactly_the_differences_for_any_partition_count(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn erasure_is_rejected_during_a_restore_of_its_namespace() {
+    let target = tempdir().unwrap();
+    let (mut cluster, [stalled, healthy]) = start(|nodes| builder(&target, WRITER, nodes)).await;
+    archive_objects(&cluster).await;
+    stalled.io.is_stalled.store(true, Ordering::SeqCst);
+    let node = cluster.node(healthy.name);
+    let restore = "POST /v1/cluster/backups/main/restore?namespace=photos&into=copy";
+    node.api(restore, &[], "").await.expect(202);
+    for (namespace, status) in [("photos", 409), ("copy", 409), ("shop", 202)] {
+        let erase = format!("POST /v1/cluster/erasures?namespace={namespace}&key=a");
+        node.api(&erase, &[], "").await.expect(status);
+    }
+    cluster.stop_node(stalled.name).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_nodes_restore_the_objects_of_a_closed_cluster() {
     let target = tempdir().unwrap();
     let source = builder(&target, WRITER, &[Arc::default()]).start().await;

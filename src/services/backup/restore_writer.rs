@@ -282,15 +282,20 @@ impl Task for RestoreObject {
     }
 }
 
-/// Catches up with the region's settings and jobs. Returns a restore unless it has ended.
+/// Catches up with the region's settings and jobs. Returns a restore unless its writes have ended.
 async fn running_restore(
     backups: &BackupService,
     id: JobId,
 ) -> Result<Option<(BackupName, RestoreRequest)>, RequestError> {
     backups.log.catch_up_with_system_records().await?;
+    let is_open = backups.namespaces.restore.check_complete().is_ok();
     let mut pending = backups.jobs.pending()?.into_iter();
     Ok(pending.find_map(|job| match job.kind {
-        JobKind::Restore(request) if job.id == id => Some((job.backup, request)),
+        JobKind::Restore(request) if job.id == id => {
+            // A whole restore still waits for replication after it has opened the cluster to clients.
+            let has_written_all = request.is_whole_cluster() && !request.is_dry_run && is_open;
+            (!has_written_all).then_some((job.backup, request))
+        }
         _ => None,
     }))
 }

@@ -3,7 +3,7 @@
 use atoll_cluster::rpc::RpcResult;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::BackupName;
-use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
+use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind, bases_at};
 use atoll_objects::delegation::{Delegator, TASKS_PER_NODE, Task, TaskKind};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
@@ -17,7 +17,7 @@ use crate::backup::chunk_map::ChunkMap;
 use crate::backup::chunks::hashes_of;
 use crate::backup::error::BackupError;
 use crate::backup::image::{Image, ScratchSpace};
-use crate::backup::manifest::Manifest;
+use crate::backup::manifest::{Manifest, ROOT, Root};
 use crate::backup::repair::intact;
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
@@ -57,6 +57,8 @@ pub struct VerifyBatch {
     backup: BackupName,
     /// The sender's target. An intact copy at another location proves nothing.
     location: String,
+    /// The revision of the sender's manifest. An older revision reveals a copy under the same name.
+    revision: BatchId,
     batch: BackupBatch,
 }
 
@@ -69,8 +71,9 @@ impl Task for VerifyBatch {
     fn execute(self, backups: &BackupService) -> BoxFuture<'_, RpcResult<bool>> {
         Box::pin(async move {
             let target = Target::open(&backups.io, &backups.config(self.backup)?.target).await?;
-            if target.location.to_string() != self.location {
-                let detail = "the backup has another target: use the same regions.toml on all nodes";
+            let (header, ..) = target.get_value::<Root>(ROOT).await?;
+            if target.location.to_string() != self.location || header.revision < self.revision {
+                let detail = "the backup has another target: all nodes must share the same target";
                 return Err(RequestError::Conflict(detail.to_owned()));
             }
             let reader = BatchReader::new(&target, self.batch.id);
@@ -83,6 +86,7 @@ impl Task for VerifyBatch {
 /// Like [`verify_batch`], but reads only the index if another node confirms the batch as intact.
 async fn verify_on_any_node(
     delegation: Option<(&Delegator, BackupName)>,
+    revision: BatchId,
     local: &Semaphore,
     reader: BatchReader,
     batch: BackupBatch,
@@ -96,6 +100,7 @@ async fn verify_on_any_node(
             .run(VerifyBatch {
                 backup,
                 location,
+                revision,
                 batch,
             })
             .await
@@ -136,12 +141,14 @@ pub(super) async fn verify_with(
         is_stored: ChunkMap::new(&target.io, scratch),
         count: 0,
     };
+    let revision = manifest.header.revision;
     let local = &Semaphore::new(TASKS_PER_NODE);
     let concurrency = delegation.map_or(1, |(delegator, _)| delegator.concurrency(VerifyBatch::KIND));
     let mut results = stream::iter(manifest.batches.clone())
         .map(move |batch| {
             verify_on_any_node(
                 delegation,
+                revision,
                 local,
                 BatchReader::new(target, batch.id),
                 batch,

@@ -32,6 +32,19 @@ impl Database {
         self.blocking.run(move || work(store.as_ref())).await
     }
 
+    /// Runs `work` on the store at low priority, so that client requests take precedence under CPU
+    /// contention. Starts a thread, so `work` should cover a batch of reads.
+    ///
+    /// # Errors
+    /// Fails if `work` panics or the runtime shuts down.
+    pub async fn run_background<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Store) -> T + Send + 'static,
+    ) -> Result<T, BlockingTaskError> {
+        let store = Arc::clone(&self.store);
+        self.blocking.run_background(move || work(store.as_ref())).await
+    }
+
     /// Queues a write set immediately and returns a channel for its result. Dropping the channel
     /// does not cancel the write.
     pub fn submit(&self, set: WriteSet, durability: Durability) -> oneshot::Receiver<Result<(), StoreError>> {

@@ -172,7 +172,7 @@ async fn read_demands(
 ) -> Result<(Vec<Demand>, Vec<usize>), RequestError> {
     let led = region.led_partitions();
     let now = region.clock.now();
-    let reading = region.database.run(move |store| {
+    let reading = region.database.run_background(move |store| {
         let reader = DemandReader { store, now };
         let mut demands = Vec::new();
         let mut releasable = Vec::new();

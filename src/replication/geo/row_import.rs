@@ -4,6 +4,7 @@
 //! in one step with its version vector. A transfer can be canceled at any point, because the first
 //! chunk of the next transfer replaces any staged rows.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
 use atoll_core::model::partitions::ResyncStep;
 use atoll_core::model::replication::ResyncProgress;
-use atoll_runtime::env::store::Family;
+use atoll_runtime::env::store::{Family, Store, StoreError};
 use atoll_runtime::env::{Connection, error_chain};
 use atoll_runtime::telemetry::{Violation, Violations};
 use atoll_runtime::wait::ChangeWaiter;
@@ -181,15 +182,26 @@ impl RowImporter {
     /// Discards staged rows left by interrupted resyncs on this node or a previous leader.
     pub(super) async fn discard_staged_rows(&self) {
         for partition in self.identity.partitions.ids() {
-            let staged = ChunkKey::range(partition, Staged::Rows);
-            let last = self
-                .database
-                .store
-                .last(Family::Staging, &staged.from, &staged.to);
-            if self.groups.leads_group(partition) && last.is_ok_and(|last| last.is_some()) {
-                // A failure is retried in a minute.
+            if !self.groups.leads_group(partition) {
+                continue;
+            }
+            // A failure is retried in a minute.
+            let checking = self.database.run(move |store| has_staged_rows(store, partition));
+            if matches!(checking.await, Ok(Ok(true))) {
                 let _ = self.apply_step(partition, ResyncStep::Discard).await;
             }
         }
     }
+}
+
+/// Returns whether a resync has staged rows. Scans forward, because a backward seek in RocksDB
+/// reads the deleted snapshots of all preceding partitions until they have been compacted.
+fn has_staged_rows(store: &dyn Store, partition: PartitionId) -> Result<bool, StoreError> {
+    let staged = ChunkKey::range(partition, Staged::Rows);
+    let mut has_rows = false;
+    store.scan(Family::Staging, &staged.from, &staged.to, &mut |_, _| {
+        has_rows = true;
+        ControlFlow::Break(())
+    })?;
+    Ok(has_rows)
 }

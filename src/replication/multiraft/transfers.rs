@@ -2,9 +2,10 @@
 //! preferred member comes back online, when that member can reach nodes that this node cannot, or
 //! when one of the group's partitions has stopped on this node.
 //!
-//! The leader stops accepting requests and waits for openraft's vote timeout. It then releases all
-//! members from the leases they granted, and the successor starts an election. Whatever the
-//! outcome, the old leader never relies on a lease again in this epoch.
+//! The leader stops accepting requests and waits for openraft's vote timeout and for the successor
+//! to store the entire log. It then releases all members from the leases they granted, and the
+//! successor starts an election. Whatever the outcome, the old leader never relies on a lease again
+//! in this epoch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,11 +29,13 @@ use crate::raft::{Group, VOTE_TIMEOUT_MS};
 
 /// Timeout for notifying a member of the transfer.
 const YIELD_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time allowed for the successor to store the remaining entries, after [`VOTE_TIMEOUT_WAIT`].
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for the successor to win the election.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Wait after which openraft's vote timeout has expired on the followers, with a small margin.
 const VOTE_TIMEOUT_WAIT: Duration = Duration::from_millis(VOTE_TIMEOUT_MS + 10);
-/// Interval between checks for the end of this node's leadership.
+/// Interval between checks of a transfer's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Minimum time that this node must have led a group before it transfers the group.
@@ -77,7 +80,11 @@ impl LeadershipTransfers {
 
     /// Returns the member of `voters` that should lead instead of this node, if any.
     fn successor(&self, now: Tick, raft: &Group, mut voters: Vec<MemberId>) -> Option<MemberId> {
-        voters.retain(|voter| *voter != self.consensus.local_id && raft.is_caught_up(*voter));
+        voters.retain(|voter| {
+            *voter != self.consensus.local_id
+                && raft.is_caught_up(*voter)
+                && raft.has_replicated_membership(*voter)
+        });
         let must_leave = self.partitions.has_stopped_partition(raft.id()) || self.health.is_disk_full();
         let state = self.consensus.lock();
         // Leadership would flap on a node with a stopped partition or a full or stalled disk.
@@ -121,6 +128,7 @@ impl LeadershipTransfers {
             return;
         };
         sleep(VOTE_TIMEOUT_WAIT).await;
+        self.wait_for_catch_up(&raft, epoch, next).await;
         self.release_lease(group, epoch);
         // After a split, each child steps down when it confirms its leadership.
         let Some(members) = self
@@ -153,6 +161,21 @@ impl LeadershipTransfers {
                 }
                 return;
             }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until `next` has the entire log, because voters reject a candidate with a shorter log
+    /// than their own. Gives up on a timeout, if `next` is unreachable, or if `epoch` has ended.
+    async fn wait_for_catch_up(&self, raft: &Group, epoch: LeaderEpoch, next: MemberId) {
+        let can_replicate = || {
+            let now = self.consensus.now();
+            let state = self.consensus.lock();
+            let is_leader = state.group(raft.id()).and_then(GroupState::led_epoch) == Some(epoch);
+            is_leader && !state.liveness.suspected(now).contains(&next)
+        };
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        while !raft.has_replicated_all(next) && can_replicate() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
     }

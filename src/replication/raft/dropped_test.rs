@@ -13,7 +13,7 @@ use atoll_core::format::raft::{
     StoredApplied, StoredDrop, StoredLogId, StoredVote, encode_drop, encode_vote,
 };
 use atoll_core::format::snapshot::SnapshotId;
-use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId, NodeRole, RaftIndex, Term};
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, LogPosition, MemberId, NodeRole, RaftIndex, Term};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::time::Hlc;
 use atoll_runtime::env::SystemEntropy;
@@ -49,12 +49,17 @@ struct StubEnvironment {
     response_delay: Option<Duration>,
     /// Commit indexes sent, each labeled with how it was delivered.
     sent_commit_indexes: Mutex<Vec<(&'static str, u64)>>,
+    /// A peer that does not respond, regardless of `response_delay`.
+    stalled_peer: Mutex<Option<MemberId>>,
+    required_log: Option<LogPosition>,
+    /// Number of votes reported as blocked by `required_log`.
+    blocked_votes: AtomicUsize,
 }
 
 impl GroupNetwork for StubEnvironment {
     fn send_rpc(
         &self,
-        _: MemberId,
+        peer: MemberId,
         _: GroupId,
         request: GroupRequest,
         timeout: Duration,
@@ -67,7 +72,19 @@ impl GroupNetwork for StubEnvironment {
                     .extend(committed.map(|id| ("inline", id.index.0)));
             }
             let in_time = self.response_delay.filter(|after| *after <= timeout);
-            let response = in_time.map(|_| GroupResponse::Appended(Appended::All));
+            let is_stalled = *self.stalled_peer.lock() == Some(peer);
+            let response = if let GroupRequest::Vote { vote, last, .. } = request {
+                GroupResponse::Voted {
+                    vote,
+                    is_granted: true,
+                    last,
+                    voter: peer,
+                    floor: Hlc::ZERO,
+                }
+            } else {
+                GroupResponse::Appended(Appended::All)
+            };
+            let response = (in_time.is_some() && !is_stalled).then_some(response);
             response.ok_or_else(|| GroupRpcError("the request timed out".to_owned()))
         })
     }
@@ -123,11 +140,13 @@ impl VotePolicy for StubEnvironment {
         true
     }
 
-    fn required_log(&self, _: GroupId) -> Option<atoll_core::model::consensus::LogPosition> {
-        None
+    fn required_log(&self, _: GroupId) -> Option<LogPosition> {
+        self.required_log
     }
 
-    fn on_vote_blocked(&self, _: GroupId) {}
+    fn on_vote_blocked(&self, _: GroupId) {
+        self.blocked_votes.fetch_add(1, Ordering::SeqCst);
+    }
 
     fn on_diverged(&self, _: GroupId, _: StoredVote) {}
 
@@ -286,6 +305,66 @@ async fn dropped_replica_rejects_candidates_behind_its_former_log() {
     tokio::time::sleep(Duration::from_millis(VOTE_TIMEOUT_MS + 50)).await;
     assert_eq!(request_vote(&group, 6, (3, 8)).await, (false, Some(dropped_last)));
     assert!(request_vote(&group, 7, (3, 9)).await.0);
+    assert!(group.stop().await);
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(10), poll).await.unwrap();
+}
+
+/// Starts a member with responsive peers and elects it.
+async fn start_leader(machine: &Machine) -> (Group, Arc<StubEnvironment>) {
+    let stub = Arc::new(StubEnvironment {
+        response_delay: Some(Duration::ZERO),
+        ..StubEnvironment::default()
+    });
+    let group = Group::start(parts(machine, &stub)).await.unwrap();
+    group.raft.trigger().elect().await.unwrap();
+    wait_until(|| group.dispatched_index() >= RaftIndex(1)).await;
+    (group, stub)
+}
+
+#[tokio::test]
+async fn required_log_blocks_votes_only_until_the_local_log_reaches_it() {
+    let machine = Machine::in_memory(&MemoryStore::new());
+    let (group, _) = start_leader(&machine).await;
+    let local = group.report().await.unwrap().required_log;
+    assert!(group.stop().await);
+    let longer = Some(id(u64::MAX, 9).into_stored().rank());
+    for (required_log, expected) in [(longer, 1), (local, 0)] {
+        let stub = Arc::new(StubEnvironment {
+            required_log,
+            ..StubEnvironment::default()
+        });
+        let group = Group::start(parts(&machine, &stub)).await.unwrap();
+        wait_until(|| group.raft.data_metrics().borrow().last_log.is_some()).await;
+        assert!(group.longer_log_than(None).is_some());
+        assert_eq!(stub.blocked_votes.load(Ordering::SeqCst), expected);
+        assert!(group.stop().await);
+    }
+}
+
+#[tokio::test]
+async fn caught_up_member_can_lack_the_entries_that_a_successor_needs() {
+    let machine = Machine::in_memory(&MemoryStore::new());
+    let (group, stub) = start_leader(&machine).await;
+    let slow = member("n2");
+    wait_until(|| group.has_replicated(slow, RaftIndex(1))).await;
+    *stub.stalled_peer.lock() = Some(slow);
+    group.add_learners([member("n5")]).await.unwrap();
+    wait_until(|| group.has_replicated(member("n1"), RaftIndex(2))).await;
+    assert!(group.is_caught_up(slow));
+    assert!(!group.has_replicated_membership(slow));
+    assert!(!group.has_replicated_all(slow));
+
+    *stub.stalled_peer.lock() = None;
+    wait_until(|| group.has_replicated_all(slow)).await;
+    assert!(group.has_replicated_membership(slow));
     assert!(group.stop().await);
 }
 

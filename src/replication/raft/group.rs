@@ -341,6 +341,21 @@ impl Group {
         last.is_some_and(|last| last.index >= index.0)
     }
 
+    /// Returns whether the leader has replicated the latest membership entry to `member`. A new
+    /// voter cannot campaign before it has the entry that promotes it.
+    #[must_use]
+    pub(crate) fn has_replicated_membership(&self, member: MemberId) -> bool {
+        let entry = *self.raft.server_metrics().borrow().membership_config.log_id();
+        self.has_replicated(member, RaftIndex(entry.map_or(0, |id| id.index)))
+    }
+
+    /// Returns whether the leader has replicated its entire log to `member`.
+    #[must_use]
+    pub(crate) fn has_replicated_all(&self, member: MemberId) -> bool {
+        let last = self.raft.data_metrics().borrow().last_log;
+        self.has_replicated(member, RaftIndex(last.map_or(0, |id| id.index)))
+    }
+
     /// Returns the members that may have missed the latest commit index. Openraft only resends it
     /// with the next entry, which may never come.
     #[must_use]

@@ -158,7 +158,7 @@ pub trait VotePolicy: Send + Sync + 'static {
     fn required_log(&self, group: GroupId) -> Option<LogPosition>;
 
     /// Records that this node could not campaign or grant a vote because the candidate's log ends
-    /// before [`Self::required_log`].
+    /// before [`Self::required_log`]. Not called once the local log has reached that position.
     fn on_vote_blocked(&self, group: GroupId);
 
     /// Records that the log of `leader` conflicts with an entry that this node has committed.

@@ -132,7 +132,12 @@ impl Group {
         if last.map(position) >= Some(required) {
             return None;
         }
-        self.policy.on_vote_blocked(self.id);
+        // Once the local log meets the requirement, Raft rejects this candidate too. Abandoning the
+        // requirement would then start an incarnation without unblocking the election.
+        let local = self.raft.data_metrics().borrow().last_log;
+        if local.map(position) < Some(required) {
+            self.policy.on_vote_blocked(self.id);
+        }
         let (term, leader, index) = required;
         Some(StoredLogId { term, leader, index })
     }

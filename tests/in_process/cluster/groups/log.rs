@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{
-    GROUP, assert_recovers, assert_value, purge_logs, region, region_with_short_logs, settle,
+    GROUP, assert_recovers, assert_value, purge_logs, region, region_with_short_logs, register, settle,
     snapshots_received, start_stalled_snapshot, write, write_all,
 };
 
@@ -49,5 +49,28 @@ async fn writes_during_a_slow_snapshot_do_not_cause_another_snapshot() {
     );
     // The completed snapshot must not keep pinning the log.
     purge_logs(&cluster).await;
+    cluster.stop().await;
+}
+
+/// A replica applies no entries until the snapshots of all partitions in its group have arrived.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_do_not_wait_for_a_slow_snapshot() {
+    let mut cluster = region_with_short_logs(3).start().await;
+    write_all(&cluster, "before").await;
+    settle(&cluster).await;
+    let stall = start_stalled_snapshot(&mut cluster).await;
+    write_all(&cluster, "after").await;
+    let receiver = cluster.node("eu-3");
+
+    // The first partition has its snapshot, and the last partition does not.
+    for partition in [GROUP.first, GROUP.last] {
+        let path = register(receiver, partition);
+        let read = receiver.get("local_quorum", &path).await;
+        assert_eq!(read.expect(200).body, "after");
+    }
+    let listing = receiver.get("local_quorum", "/v1/data/shop/registers").await;
+    let page = listing.expect(200).json();
+    assert_eq!(page["keys"].as_array().unwrap().len(), 16, "{page}");
+    drop(stall);
     cluster.stop().await;
 }

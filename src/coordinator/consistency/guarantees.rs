@@ -83,22 +83,22 @@ pub struct Guarantees {
 }
 
 impl Guarantees {
-    /// Like [`Self::route`], but a read does not wait for a replica that has stopped. It fails
-    /// with [`RequestError::NotHeld`] instead, so that another node is used.
+    /// Like [`Self::route`], but a read does not wait for a replica that has stopped or lags.
+    /// It fails with [`RequestError::NotHeld`] instead, so that another node is used.
     pub async fn enter<'a>(
         &'a self,
         execution: &'a Execution<'a>,
     ) -> Result<RoutingDecision<'a>, RequestError> {
-        let stopped = async {
+        let unusable = async {
             if !execution.request.is_read() || self.groups.is_single_node() {
                 return std::future::pending().await;
             }
-            Box::pin(self.replicas.wait_for_stopped_replicas(execution.scope)).await
+            Box::pin(self.replicas.wait_for_unusable_replicas(execution)).await
         };
         tokio::select! {
             biased;
             entered = self.route(execution) => entered,
-            stopped = stopped => Err(RequestError::NotHeld(stopped)),
+            partitions = unusable => Err(RequestError::NotHeld(partitions)),
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use atoll_cluster::metadata::Homes;
 use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable};
 use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::consensus::{REGION_GROUP, RaftIndex};
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
 use atoll_core::model::partitions::{PartitionScope, PartitionSet};
@@ -116,6 +117,22 @@ impl Replicas {
             (!stopped.is_empty()).then(|| Box::new(stopped))
         };
         self.partitions.wait_for_stop(find).await
+    }
+
+    /// Waits until a read must use other nodes, because a local replica has stopped or is lagging.
+    /// A lagging replica still serves `eventual` reads.
+    pub(crate) async fn wait_for_unusable_replicas(&self, execution: &Execution<'_>) -> Box<PartitionSet> {
+        let stopping = self.wait_for_stopped_replicas(execution.scope);
+        let is_eventual =
+            execution.level == Some(Consistency::Eventual) || !execution.request.accesses_records();
+        let Some(read_index) = self.read_index.as_ref().filter(|_| !is_eventual) else {
+            return stopping.await;
+        };
+        tokio::select! {
+            biased;
+            stopped = stopping => stopped,
+            lagging = read_index.wait_for_lagging_replicas(execution.scope) => lagging,
+        }
     }
 
     /// Waits until this node has applied everything that any node of the region acknowledged or

@@ -1,4 +1,4 @@
-//! Serves a read from another replica when the local replica is unreadable or has stopped.
+//! Serves a read from another replica when the local replica is unreadable, stopped or lagging.
 //!
 //! Other nodes of the region are tried first, and enforce the consistency level themselves. If none
 //! of them can serve the read, the data comes from another region (decision 0056).

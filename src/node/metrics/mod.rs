@@ -312,7 +312,7 @@ fn render_shared_config(page: &mut MetricsPage, engine: &EngineComponents) {
 }
 
 fn render_work(page: &mut MetricsPage, counters: &NodeCounters) {
-    page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
+    page.help("Reads that were sent to another replica because a replica was unreadable, stopped or lagging")
         .counter("read_failovers", counters.read_failovers.get());
     let escrow = &counters.escrow;
     let decrements = [

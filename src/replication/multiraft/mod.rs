@@ -31,6 +31,7 @@ mod group_partitions;
 mod group_state;
 mod heartbeat_stream;
 mod heartbeats;
+mod lagging;
 mod leaders;
 mod leases;
 mod log_upkeep;

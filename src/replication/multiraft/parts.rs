@@ -292,6 +292,7 @@ impl RaftParts {
             leases: Arc::clone(&leases),
             running: Arc::clone(&running),
             commit_indexes,
+            lagging: Arc::default(),
             levels,
             groups: Arc::clone(&self.groups),
             table: Arc::clone(&self.table),

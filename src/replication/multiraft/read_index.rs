@@ -10,7 +10,7 @@ use atoll_core::inject_bug;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, PartitionSet, SYSTEM_PARTITION};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::wait::{ChangeWaiter, RetryPolicy};
 use futures_util::StreamExt as _;
@@ -19,6 +19,7 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::commit_index::CommitIndexQueue;
+use crate::multiraft::lagging::{LAG_TIMEOUT, LaggingReplicas, OverdueIndex};
 use crate::multiraft::leases::Leases;
 use crate::multiraft::router::Router;
 use crate::multiraft::running::RunningGroups;
@@ -32,6 +33,7 @@ pub struct ReadIndex {
     pub(super) leases: Arc<Leases>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) commit_indexes: Arc<CommitIndexQueue>,
+    pub(super) lagging: Arc<LaggingReplicas>,
     pub(super) levels: Arc<FeatureLevels>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) table: Arc<PartitionTable>,
@@ -52,6 +54,48 @@ impl ReadIndex {
             view.raft_applied >= index || (is_droppable && !self.groups.holds(partition))
         };
         self.table.wait_until(partition, is_applied).await;
+    }
+
+    /// Like [`Self::wait_applied`], but marks a follower as lagging if the wait is long. The region
+    /// group is exempt, because its readers depend on the local replica.
+    async fn wait_for_read_index(&self, partition: PartitionId, index: RaftIndex) {
+        let mut applying = std::pin::pin!(self.wait_applied(partition, index));
+        while tokio::time::timeout(LAG_TIMEOUT, applying.as_mut())
+            .await
+            .is_err()
+        {
+            if let Some(leader @ (node, _)) = self.groups.view(partition).leader
+                && node != self.local_node
+                && partition != SYSTEM_PARTITION
+            {
+                self.lagging.insert(partition, OverdueIndex { index, leader });
+            }
+        }
+    }
+
+    /// Returns the partitions in `scope` whose local replica has yet to apply an overdue read index.
+    fn lagging_replicas(&self, scope: PartitionScope) -> PartitionSet {
+        let lagging = self.lagging.retain(|partition, overdue| {
+            self.groups.holds(partition)
+                && self.groups.view(partition).leader == Some(overdue.leader)
+                && self.applied(partition) < overdue.index
+        });
+        if lagging.is_empty() {
+            return lagging;
+        }
+        lagging
+            .iter()
+            .filter(|partition| scope.includes(*partition))
+            .collect()
+    }
+
+    /// Waits until a local replica in `scope` is [lagging](Self::lagging_replicas).
+    pub async fn wait_for_lagging_replicas(&self, scope: PartitionScope) -> Box<PartitionSet> {
+        let find = || {
+            let lagging = self.lagging_replicas(scope);
+            (!lagging.is_empty()).then(|| Box::new(lagging))
+        };
+        self.lagging.added.wait_for(find).await
     }
 
     /// Returns whether the local replica has yet to apply an entry of its leader's incarnation. Its
@@ -91,7 +135,7 @@ impl ReadIndex {
                 self.fetch_read_index(leader, partition).await
             };
             if let Some(index) = index {
-                self.wait_applied(partition, index).await;
+                self.wait_for_read_index(partition, index).await;
                 if partition == SYSTEM_PARTITION {
                     self.groups.mark_configurations_current();
                 }
@@ -143,7 +187,7 @@ impl ReadIndex {
         let fallbacks = FuturesUnordered::new();
         for partition in partitions {
             match indexes.get(partition) {
-                Some(index) => self.wait_applied(*partition, *index).await,
+                Some(index) => self.wait_for_read_index(*partition, *index).await,
                 None => fallbacks.push(self.catch_up_with_leader(*partition)),
             }
         }

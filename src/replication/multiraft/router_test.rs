@@ -84,6 +84,7 @@ impl CallingNode {
             }),
             running: Arc::default(),
             commit_indexes: Arc::default(),
+            lagging: Arc::default(),
             levels: levels(FeatureLevel::LATEST),
             groups: Arc::clone(&handles.groups),
             table: Arc::clone(&handles.partitions),

@@ -123,9 +123,9 @@ impl Replicas {
     /// A lagging replica still serves `eventual` reads.
     pub(crate) async fn wait_for_unusable_replicas(&self, execution: &Execution<'_>) -> Box<PartitionSet> {
         let stopping = self.wait_for_stopped_replicas(execution.scope);
-        let is_eventual =
+        let tolerates_lag =
             execution.level == Some(Consistency::Eventual) || !execution.request.accesses_records();
-        let Some(read_index) = self.read_index.as_ref().filter(|_| !is_eventual) else {
+        let Some(read_index) = self.read_index.as_ref().filter(|_| !tolerates_lag) else {
             return stopping.await;
         };
         tokio::select! {

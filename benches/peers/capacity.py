@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import html
 import itertools
 import json
 import math
@@ -363,7 +364,7 @@ def paragraphs(results):
         yield from (f"The run was interrupted and resumed at {count:,} {name}." for count in part.get("resumed_at", []))
         if "checkpoint" in part:
             yield "**The run is incomplete.**"
-        yield from (textwrap.fill(f"**Failed.** {failure}", 100) for failure in part["failures"])
+        yield from (textwrap.fill(f"**Failed.** {html.escape(failure, quote=False)}", 100) for failure in part["failures"])
 
 
 def parse_options():

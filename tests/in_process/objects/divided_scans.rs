@@ -50,9 +50,23 @@ fn slots(node: &ClusterNode) -> CatalogSlots<'_> {
 
 /// Waits until all chunks are packed, and all rows of the catalog are in slots.
 async fn settle(nodes: &[ClusterNode]) {
-    let is_settled =
-        |node: &ClusterNode| node.disk.chunks.ids().is_empty() && slots(node).buffered_rows(1).unwrap() == 0;
-    until(async || nodes.iter().all(is_settled)).await;
+    wait_until("all chunks are packed and their rows are in slots", async || {
+        let mut replicas = Vec::new();
+        for node in nodes {
+            // A node that does not hold a chunk's row keeps its replica for the garbage grace period.
+            let stored = node.disk.chunks.ids().into_iter().collect();
+            let referenced = node.chunks().referenced(stored).await.unwrap();
+            replicas.push(referenced.len());
+        }
+        let has_buffer = |node: &ClusterNode| slots(node).buffered_rows(1).unwrap() > 0;
+        let is_buffered = nodes.iter().any(has_buffer);
+        let is_settled = !is_buffered && replicas.iter().all(|count| *count == 0);
+        check(
+            is_settled,
+            format!("replicas: {replicas:?}, buffered rows: {is_buffered}"),
+        )
+    })
+    .await;
     assert!(slots(&nodes[0]).is_sharded().unwrap());
 }
 
@@ -258,8 +272,9 @@ async fn departure_waits_for_packed_chunks_while_slots_move() {
         .write("POST /v1/cluster/regions/us/decommission", "")
         .await;
     wait_for_text(&cluster[0], status, "eu has yet to fetch").await;
-    // Each node checks only the chunks of its partitions.
-    let mut checked = 0;
+    // Each node checks only the chunks of its partitions, and its unreferenced replicas.
+    let count_replicas = |node: &ClusterNode| node.disk.chunks.ids().len();
+    let mut checked: usize = cluster.nodes_of("us").iter().map(count_replicas).sum();
     for key in [keys("erased", "STANDARD"), keys("kept", "STANDARD")].concat() {
         let partition = cluster[0].partition_of("photos", &key);
         checked += cluster

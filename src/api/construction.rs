@@ -253,6 +253,7 @@ fn api_settings(config: &ClusterConfig, state: &EngineState) -> ApiSettings {
         website_url: public(Api::Website).or_else(|| local_website_url(config, state)),
         regional_website_urls: regional_urls(config, Api::Website, &[]),
         host_names: HostNames::new(config),
+        cors_origins: config.cors_origins.clone(),
         dns: config.dns.clone(),
         s3_global_names: config.objects.global_names,
         s3_acls: config.objects.acls,

@@ -86,7 +86,7 @@ impl Cookie {
 }
 
 /// Requires a custom header. Pages from other origins can send it only after a CORS preflight,
-/// which the HTTP port never approves.
+/// and the HTTP port never approves this header.
 pub(super) fn require_csrf_header(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key("atoll-csrf") {
         return Ok(());

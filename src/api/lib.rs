@@ -23,6 +23,7 @@
 //! - `state`, `engine` and `construction`: the components that each API uses in one engine
 //! - `dispatch`: the request pipeline
 //! - `credentials`, `cookies` and `access`: authentication and authorization
+//! - `cors`: access to records from web pages of other origins
 //! - `reveals`: the tenant data that each endpoint can reveal
 //! - `audit`: audit logging
 //! - `relay`: execution on another node (`Atoll-Target`)
@@ -58,7 +59,7 @@
 //!   `SEEDS` in `tests/in_process/api/canaries.rs`.
 //! - **Record operation:** add a `Handler::Write` entry to the record type's file in `v1/data`. Its
 //!   function builds the `Operation`. `v1/data/batch.rs` renders the effect. If the operation
-//!   accepts no TTL, list it in `v1/data/operation_input.rs`. Add the operation to both client
+//!   accepts no TTL, list it in `v1/data/operation_input.rs`. Add the operation to the client
 //!   libraries in `src/clients/`. Describe the operation in `docs/concepts/data-model.md`.
 //! - **Admin job:** implement it in `atoll_services`, define its bodies and calls in
 //!   `atoll_client::admin`, and add its handlers to `v1/cluster`. Show its progress in
@@ -75,6 +76,7 @@ mod body;
 pub mod console;
 mod construction;
 mod cookies;
+mod cors;
 mod credentials;
 mod dispatch;
 #[doc(hidden)]
@@ -126,6 +128,7 @@ use futures_util::future::BoxFuture;
 use tower::Service;
 
 use crate::console::stored_content::BrowserUse;
+use crate::cors::Cors;
 use crate::s3::request::hosts::Addressing;
 
 // The parsers of the data API that the fuzzer calls.
@@ -176,14 +179,27 @@ impl ApiService {
     }
 
     /// Starts a request in the API of its port.
-    fn call_port(&self, request: Request) -> ResponseFuture {
+    fn call_port(&self, mut request: Request) -> ResponseFuture {
         if request.extensions().get::<s3::S3Port>().is_some() {
             return Box::pin(s3::handle(Arc::clone(&self.global.s3), request));
         }
-        let problem = match self.call_http_port(request) {
-            Ok(pending) => return pending,
-            Err(problem) => problem,
+        let settings = &self.global.native.settings;
+        public_url::apply(&settings.public_http_urls, &mut request);
+        let cors = Cors::check(&settings.cors_origins, &mut request);
+        let pending = self
+            .call_http_port(request, cors.as_ref())
+            .unwrap_or_else(|problem| self.reject(problem));
+        let Some(cors) = cors else {
+            return pending;
         };
+        Box::pin(pending.map_ok(move |mut response| {
+            cors.apply(&mut response);
+            response
+        }))
+    }
+
+    /// Responds to a request that has not entered a pipeline.
+    fn reject(&self, problem: Problem) -> ResponseFuture {
         // The body has not been read, so the connection cannot be reused.
         let problem = problem
             .with_header(header::CONNECTION, HeaderValue::from_static("close"))
@@ -192,8 +208,7 @@ impl ApiService {
     }
 
     /// Starts a request that arrived on the HTTP port.
-    fn call_http_port(&self, mut request: Request) -> Result<ResponseFuture, Problem> {
-        public_url::apply(&self.global.s3.settings.public_http_urls, &mut request);
+    fn call_http_port(&self, mut request: Request, cors: Option<&Cors>) -> Result<ResponseFuture, Problem> {
         // Cookies ignore ports, so the console must not be usable under the name of a website.
         let is_browser = !matches!(BrowserUse::of(request.headers()), Ok(None));
         if is_browser && Addressing::of(&self.global.s3, request.headers()).is_website() {
@@ -202,6 +217,11 @@ impl ApiService {
             return Err(Problem::new(Code::Forbidden, detail));
         }
         if let Some(response) = console::serve(&request).transpose()? {
+            return Ok(Box::pin(ready(Ok(response))));
+        }
+        if let Some(cors) = cors
+            && let Some(response) = cors.preflight(&request)?
+        {
             return Ok(Box::pin(ready(Ok(response))));
         }
         let browser = BrowserUse::of(request.headers())?;

@@ -71,6 +71,8 @@ pub struct ApiSettings {
     /// The base URLs of websites that lead to one region.
     pub(crate) regional_website_urls: Vec<(RegionId, String)>,
     pub(crate) host_names: HostNames,
+    /// Patterns of the web origins that may use the record API.
+    pub(crate) cors_origins: Vec<String>,
     pub dns: Option<DnsConfig>,
     /// Whether bucket names are unique across the cluster rather than per tenant.
     pub s3_global_names: bool,

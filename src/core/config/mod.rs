@@ -13,12 +13,14 @@
 //! - [`link`]: simulated network conditions for `atoll wan`.
 //! - `nodes`: additional nodes for `atoll dev --nodes`.
 //! - `public`: public URLs and website domains.
+//! - `cors`: the web origins that may use the record API.
 //! - `storage`: disks, erasure coding and the cold tier.
 //! - `settings`: overrides from flags and the environment.
 //! - [`error`]: error types.
 //! - `raw`, `source`, `parse` and `parse_links`: the parser.
 
 mod changes;
+mod cors;
 mod destinations;
 mod dns;
 mod encryption;

@@ -102,6 +102,7 @@ impl Source<'_> {
             http: self.table("http", &raw.http, HttpOptions::read)?,
             https: raw.https.clone(),
             proxy: raw.proxy.clone(),
+            cors_origins: self.cors_origins(&raw.cors)?,
             public_urls: self.public_urls(&raw.public_url)?,
             website_domains: BTreeMap::new(),
             hubs: self.hubs(&raw.region, &regions)?,

@@ -59,7 +59,7 @@ fn the_options_commented_out_in_the_shipped_file_are_the_defaults() {
         .filter(|line| line.starts_with('[') || line.contains(" = "))
         .map(|l| format!("{l}\n"))
         .collect();
-    assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 60);
+    assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 61);
     let mut config = ClusterConfig::parse("regions.toml", &format!("{MINIMAL}{tables}")).unwrap();
     // The presence of the table enables HTTPS.
     assert_eq!(config.https.take(), Some(HttpsOptions::default()));

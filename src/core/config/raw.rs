@@ -9,6 +9,7 @@ use toml::Spanned;
 use super::link::{Bandwidth, Milliseconds, Percent};
 use super::options::{HttpsOptions, ProxyOptions};
 use super::source::RawTable;
+use crate::config::cors::RawCors;
 use crate::config::destinations::{RawBackup, RawSink};
 use crate::config::dns::RawDns;
 use crate::config::encryption::RawEncryption;
@@ -39,6 +40,8 @@ pub(super) struct RawCluster {
     pub(super) https: Option<HttpsOptions>,
     #[serde(default)]
     pub(super) proxy: ProxyOptions,
+    #[serde(default)]
+    pub(super) cors: RawCors,
     #[serde(default)]
     pub(super) public_url: RawPublicUrls,
     #[serde(default)]

@@ -47,6 +47,8 @@ pub struct ClusterConfig {
     pub https: Option<HttpsOptions>,
     /// Trusted load balancers from the `[proxy]` table.
     pub proxy: ProxyOptions,
+    /// Origins from the `[cors]` table, in the form that browsers send. Each may contain one `*`.
+    pub cors_origins: Vec<String>,
     pub(super) public_urls: PublicUrls,
     /// The bucket that is served under each custom domain.
     pub website_domains: BTreeMap<String, Namespace>,

@@ -7,6 +7,7 @@ mod canaries;
 mod cluster;
 mod conflict_restore;
 mod console;
+mod cors;
 mod counters;
 pub(crate) mod disclosure;
 mod expiration;

@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use s3s::dto::{CORSConfiguration, CORSRule};
 
+use crate::cors::matches_pattern;
 use crate::s3::buckets::documents::Document;
 use crate::s3::protocol::errors::{S3Error, custom_error, invalid_request};
 use crate::s3::protocol::headers::{add_header, header_text};
@@ -30,17 +31,6 @@ struct CorsRequest<'a> {
     method: &'a str,
     /// Names of the headers that the actual request will send.
     headers: Vec<&'a str>,
-}
-
-/// Returns whether `text` matches `pattern`, in which one `*` matches any string.
-fn matches_pattern(pattern: &str, text: &str) -> bool {
-    match pattern.split_once('*') {
-        None => pattern == text,
-        Some((prefix, suffix)) => {
-            // The wildcard may be empty, but the prefix and suffix must not overlap.
-            text.len() >= prefix.len() + suffix.len() && text.starts_with(prefix) && text.ends_with(suffix)
-        }
-    }
 }
 
 fn find_rule<'a>(rules: &'a CORSConfiguration, request: &CorsRequest<'_>) -> Option<&'a CORSRule> {

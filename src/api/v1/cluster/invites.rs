@@ -6,6 +6,8 @@ use atoll_client::admin::invites::{Invite, Invites};
 use atoll_client::admin::shared_config::{
     ConfigurationChange, NodeRollout, RolloutState, SharedConfiguration,
 };
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::{Clock as _, format_wall_time};
@@ -222,6 +224,14 @@ async fn configuration(api: &ClusterApi) -> HttpResult {
 async fn apply(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let shared = &enroller(api)?.shared;
     let change: ConfigurationChange = parse_object(http.body)?;
+    let config = ClusterConfig::parse("regions.toml", &change.text);
+    let uses_cors = config.is_ok_and(|config| !config.cors_origins.is_empty());
+    if uses_cors && api.scope.active_level() < FeatureLevel::V3 {
+        return Err(Problem::unavailable(
+            "nodes of earlier releases reject cors.origins, so nothing was changed: upgrade all nodes \
+             and run `atoll upgrade finalize` first",
+        ));
+    }
     shared
         .replace(&change.previous, &change.text, deadline(api, http)?)
         .await?;

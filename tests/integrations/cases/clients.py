@@ -1,9 +1,13 @@
-"""Scenarios that the Rust client and both Python clients must pass, and their documentation tests."""
+"""Scenarios that the Rust client and both Python clients must pass, and their documentation tests.
+
+`CLIENT_LIBRARIES` and `CLIENT_SCENARIOS` select a subset, as comma-separated names.
+"""
 
 import contextlib
 import doctest
 import itertools
 import json
+import os
 import ssl
 import sys
 import time
@@ -12,7 +16,7 @@ from pathlib import Path
 
 import atoll_client
 import boto3
-from client_drivers import CallFailed, Proxy, PythonDriver, RustDriver
+from client_drivers import CallFailed, ProcessDriver, Proxy, PythonDriver
 from cluster import REGIONS, TIMEOUT_SECONDS, Failed, command, until
 from harness import case, check, cli, cli_json, note, request
 
@@ -59,10 +63,11 @@ def equal(found, expected):
 
 
 def fails(code, call, *arguments, **options):
+    """Expects an error with this code, or with any code in a tuple."""
     try:
         result = call(*arguments, **options)
     except CallFailed as error:
-        assert error.code == code, f"expected {code}"
+        assert error.code in (code if isinstance(code, tuple) else [code]), f"expected {code}"
         return error
     raise Failed(f"expected {code} for {arguments}, found {result!r}")
 
@@ -75,6 +80,16 @@ def changes_until(client, key):
         if isinstance(event := client.next_event(), list):
             keys.add(event[1])
     return keys
+
+
+def next_change(client, op):
+    """Returns the next change in a watch that has this operation."""
+
+    def poll():
+        event = client.next_event()
+        return isinstance(event, list) and event[0] == op and event
+
+    return until(f"the watch delivers {op}", poll, pause=0)
 
 
 @scenario
@@ -179,6 +194,153 @@ def pagination(run):
     equal(client.keys("flag", "", region=SOUTH), names)
     equal(client.members("all"), names)
     equal(client.fields("all"), [[name, None] for name in names])
+
+
+@scenario
+def many_keys(run):
+    client = run.client()
+    client.write(["put", "text", "a"])
+    client.write(["put", "bytes", "\xff\0", {"ttl_seconds": [600]}])
+    client.write(["put", "k", ""], ["increment", "k", -3], ["set_flag", "k", False])
+    client.write(["add_members", "k", ["m"]], ["set_fields", "k", {"f": None}], ["set_scores", "k", {"m": 0}])
+    client.write(["create_bounded", "k", [7, 0]])
+    records = [["register", "text"], ["register", "bytes"], ["register", "k"], ["counter", "k"], ["flag", "k"]]
+    records += [["bounded_counter", "k"], ["set", "k", "m"], ["map", "k", "f"], ["sorted_set", "k", "m"]]
+    entries = client.read_many(*records, region=SOUTH)
+    equal([value for value, *_ in entries], ["a", "\xff\0", "", -3, False, 7, True, None, 0])
+    equal([entries[0], entries[1][2]], [["a", client.get("text")[1], False, 0], True])
+    equal(client.read_many(*([kind, "absent", *part] for kind, _, *part in records)), [None] * len(records))
+    equal(client.read_many(), [])
+    equal(client.read_many(*[["register", "text"]] * 1000), entries[:1] * 1000)
+    fails("invalid_request", client.read_many, *[["register", "text"]] * 1001)
+
+
+@scenario
+def many_keys_keep_sessions(run):
+    client, reader = run.client(timeout=3), run.client(timeout=3)
+    client.configure({"conflict_policy": "siblings"})
+    run.settle()
+    run.set_links("pause")
+    client.write(["put", "k", "a"], ["set_scores", "k", {"m": 1}])
+    records = ["register", "unrelated"], ["register", "k"]
+    fails("timeout", client.read_many, *records, region=WEST)
+    fails("timeout", client.scores, "k", region=WEST)
+    equal(client.read_many(["register", "unrelated"], ["counter", "other"], region=WEST), [None, None])
+    # A session that has only read a value must not lose that value either.
+    equal(reader.read_many(*records)[1][0], "a")
+    fails("timeout", reader.get, "k", region=WEST)
+    client.write(["put", "k", "b"], region=WEST, session="")
+    run.set_links("resume")
+    run.settle()
+    equal(client.read_many(*records)[1][::3], ["b", 2])
+    equal([found[::3] for _, found in client.entries("register", "")], [["b", 2]])
+
+
+@scenario
+def many_keys_fail_over(run):
+    """The request uses POST, but a lost response must not tie it to one region."""
+    proxies = run.proxies()
+    client = run.client(proxies)
+    client.write(["put", "k", "a"])
+    proxies[0].on_write = lambda: b""
+    equal(client.read_many(["register", "k"])[0][0], "a")
+    equal([proxies[0].writes, proxies[1].writes + proxies[2].writes], [2, 1])
+
+
+@scenario
+def ranges(run):
+    client, names = run.client(), [f"{{a}} +{number:04}" for number in range(1200)]
+    for part in names[:600], names[600:]:
+        client.write(*(["put", name, name] for name in part))
+        client.write(["add_members", "all", part], ["set_fields", "all", dict.fromkeys(part, 1)])
+    for reverse in False, True:
+        options = {"start": names[50], "end": names[1150], "reverse": reverse}
+        expected = sorted(names[50:1150], reverse=reverse)
+        equal(client.keys("register", "{a}", **options), expected)
+        equal([[key, found[0]] for key, found in client.entries("register", "", **options)], [[n, n] for n in expected])
+        equal(client.members("all", **options), expected)
+        equal(client.fields("all", **options), [[name, 1] for name in expected])
+    equal([client.size("set", "all"), client.size("map", "all")], [[1200, False]] * 2)
+    equal(client.size("map", "absent"), [0, False])
+    fails("invalid_request", client.keys, "register", "", start="b", end="a")
+    fails("invalid_request", client.members, "all", start="b", end="a", reverse=True)
+    # JavaScript objects reorder numeric names, and UTF-16 sorts the last two names differently.
+    unusual = ["10", "9", "__proto__", "\uff21", "😀"]
+    client.write(["set_fields", "unusual", dict.fromkeys(unusual, 1)])
+    equal([name for name, _ in client.fields("unusual")], unusual)
+    equal([name for name, _ in client.fields("unusual", reverse=True)], unusual[::-1])
+
+
+@scenario
+def ttl_changes(run):
+    client, hour = run.client(), {"ttl_seconds": [3600]}
+    records = [["register", "k"], ["counter", "k"], ["flag", "k"]]
+    records += [["set", "k", "m"], ["map", "k", "m"], ["sorted_set", "k", "m"]]
+    targets = [(kind, key, {"part": part} if part else {}) for kind, key, *part in records]
+    expire = [["expire", kind, key, options | hour] for kind, key, options in targets]
+    persist = [["persist", *target] for target in targets]
+    equal(client.write(*expire), [False] * 6)
+    client.write(["put", "k", "v"], ["increment", "k", 2], ["set_flag", "k", True])
+    client.write(["add_members", "k", ["m"]], ["set_fields", "k", {"m": 3}], ["set_scores", "k", {"m": 4}])
+    etag = client.get("k")[1]
+    for writes, has_ttl in (expire, True), (persist, False):
+        equal(client.write(*writes), [True] * 6)
+        entries = client.read_many(*records, region=WEST)
+        equal([found[::2] for found in entries], [[value, has_ttl] for value in ("v", 2, True, True, 3, 4)])
+        equal(entries[0][1], etag)
+    client.write(["put", "k", "w"])
+    fails("precondition_failed", client.write, ["expire", "register", "k", hour | {"if_match": [etag]}])
+
+    kinds = "set", "map", "sorted_set"
+    client.watch("now")
+    client.next_event()
+    equal(client.write(*(["expire", kind, "k", hour] for kind in kinds)), [True] * 3)
+    equal([client.size(kind, "k") for kind in kinds], [[1, True]] * 3)
+    equal(next_change(client, "expire"), ["expire", "k", None, True])
+    client.write(["persist", "map", "k"])
+    equal(client.size("map", "k"), [1, False])
+    until("the watch reports the removed TTL", lambda: not next_change(client, "expire")[3])
+    client.write(["add_members", "k", ["later"]], *(["expire", kind, "k", {"ttl_seconds": [1]}] for kind in kinds))
+    until("the collections expire", lambda: [client.size(kind, "k") for kind in kinds] == [[0, False]] * 3)
+
+
+@scenario
+def map_increments(run):
+    proxies = run.proxies()
+    client = run.client(proxies)
+    client.write(["set_fields", "k", {"name": "ann", "total": 8}])
+    proxies[0].on_write = partial(next, iter([b""]), None)
+    equal(client.write(["increment_fields", "k", {"visits": 1, "total": 2.5}]), [{"visits": 1, "total": 10.5}])
+    fails("conflict", client.write, ["increment_fields", "k", {"name": 1, "visits": 1}])
+    equal(client.write(["increment_fields", "k", {"visits": -3}], region=WEST), [{"visits": -2}])
+    equal(client.fields("k"), [["name", "ann"], ["total", 10.5], ["visits", -2]])
+
+
+@scenario
+def sorted_sets(run):
+    client, scores = run.client(), [[f"p/{number:04}", number // 2 - 100.5] for number in range(1200)]
+    for part in scores[:600], scores[600:]:
+        client.write(["set_scores", "all", dict(part)])
+    equal(client.scores("all", region=SOUTH), scores)
+    equal(client.scores("all", reverse=True, limit=3), scores[:-4:-1])
+    equal(client.scores("all", limit=1100), scores[:1100])
+    equal(client.scores("all", min=-0.5, max=0.5), scores[200:204])
+    equal(client.scores("all", min=-1e300, max=-100, reverse=True), scores[1::-1])
+    equal([client.size("sorted_set", "all"), client.keys("sorted_set", "")], [[1200, False], ["all"]])
+    equal([client.score("all", "p/0000"), client.score("all", "absent")], [-100.5, None])
+    fails("invalid_request", client.scores, "all", min=2, max=1)
+
+    client.watch("now", prefix="k")
+    client.next_event()
+    equal(client.write(["increment_scores", "k", {"ann": 2.5}]), [{"ann": 2.5}])
+    equal(next_change(client, "put"), ["put", "k", "ann", 2.5])
+    for constructor, score in ("set_scores", "NaN"), ("increment_scores", "Infinity"):
+        fails(("invalid_name", "invalid_request"), client.write, [constructor, "k", {"ann": score, "bob": 1}])
+    equal(client.scores("k"), [["ann", 2.5]])
+    client.write(["remove_scores", "k", ["ann"]])
+    equal(next_change(client, "delete"), ["delete", "k", "ann", None])
+    client.write(["delete", "sorted_set", "all"])
+    equal(client.scores("all"), [])
 
 
 @scenario
@@ -447,18 +609,25 @@ def check_documentation(cluster, examples):
     )
 
 
+def selected(variable, choices):
+    names = os.environ[variable].split(",") if variable in os.environ else choices
+    return {name: choices[name] for name in names}
+
+
 @case
 def clients(sandbox):
     examples = Path(sandbox.options.atoll).with_name("examples")
-    check(
-        (examples / "scenario_driver").exists(),
-        f"{examples} has no scenario_driver: run `cargo build --examples`",
-    )
     drivers = {
-        "rust": partial(RustDriver, examples / "scenario_driver"),
+        "rust": partial(ProcessDriver, [examples / "scenario_driver"]),
         "python": partial(PythonDriver, atoll_client.Client),
         "asyncio": partial(PythonDriver, atoll_client.AsyncClient),
     }
+    drivers = selected("CLIENT_LIBRARIES", drivers)
+    scenarios = selected("CLIENT_SCENARIOS", {function.__name__: function for function in SCENARIOS})
+    check(
+        "rust" not in drivers or (examples / "scenario_driver").exists(),
+        f"{examples} has no scenario_driver: run `cargo build --examples`",
+    )
     cluster = sandbox.cluster("clients", regions=REGIONS)
     # Access keys require a cluster secret.
     cluster.kill_all()
@@ -467,11 +636,14 @@ def clients(sandbox):
     cluster.write_config()
     cluster.start_nodes()
     cluster.run("certs", "https", "--host", "127.0.0.1", "--dir", cluster.certificates)
-    for function, (library, driver) in itertools.product(SCENARIOS, drivers.items()):
+    for function, (library, driver) in itertools.product(scenarios.values(), drivers.items()):
         name = f"{library}-{function.__name__}".replace("_", "-")
         note(name)
         with Run(cluster, driver, name) as run:
             run.settle()
             function(run)
+    summary = f"{', '.join(drivers)} passed {len(scenarios)} scenarios each"
+    if os.environ.keys() & {"CLIENT_LIBRARIES", "CLIENT_SCENARIOS"}:
+        return summary
     check_documentation(cluster, examples)
-    return f"{', '.join(drivers)} passed {len(SCENARIOS)} scenarios each, and the README examples ran"
+    return f"{summary}, and the README examples ran"

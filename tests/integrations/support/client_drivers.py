@@ -16,7 +16,7 @@ import threading
 import time
 from pathlib import Path
 
-from atoll_client import AtollError, Checkpoint, Client, MergeFailed, OutcomeUnknown, Write
+from atoll_client import AtollError, Change, Checkpoint, Client, MergeFailed, OutcomeUnknown, Read, Write
 
 CALL_SECONDS = 120
 
@@ -32,10 +32,10 @@ class Driver:
         return lambda *arguments, **options: self.call(method, arguments, options)
 
 
-class RustDriver(Driver):
-    def __init__(self, program, **settings):
+class ProcessDriver(Driver):
+    def __init__(self, command, **settings):
         self.process = subprocess.Popen(
-            [program, json.dumps(settings)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            [*command, json.dumps(settings)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
 
     def call(self, method, arguments, options):
@@ -90,10 +90,12 @@ class PythonDriver(Driver):
             case "session_token":
                 return self.client.session_token()
             case "write":
-                results = namespace.batch(
-                    [write(*parts) for parts in arguments], idempotency_key=options.get("key")
-                )
-                return [result.value for result in self.wait(results)]
+                writes = [write(*parts) for parts in arguments]
+                results = self.wait(namespace.batch(writes, idempotency_key=options.get("key")))
+                return [outcome(parts[0], result) for parts, result in zip(arguments, results)]
+            case "read_many":
+                entries = self.wait(namespace.read_many([Read(*parts) for parts in arguments]))
+                return [None if found is None else entry(found) for found in entries]
             case "concurrently":
                 return len(self.wait(self.gather(namespace.write, [write(*parts) for parts in arguments])))
             case "merged_by":
@@ -109,12 +111,14 @@ class PythonDriver(Driver):
                 return None
             case "next_event":
                 event = self.next(self.events)
+                if isinstance(event, Change) and event.op == "expire":
+                    return [event.op, event.key, event.part, event.expires_at is not None]
                 return event and (
                     event.cursor
                     if isinstance(event, Checkpoint)
                     else [event.op, event.key, event.part, event.value]
                 )
-        result = self.wait(getattr(namespace, method)(*arguments))
+        result = self.wait(getattr(namespace, method)(*arguments, **options))
         convert = CONVERSIONS.get(method, lambda found: found)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             return [convert(item) for item in iter(lambda: self.next(result), None)]
@@ -156,15 +160,41 @@ CONVERSIONS = {
     "flag": lambda found: found.value,
     "field": lambda found: [found.value, found.etag],
     "keys": lambda found: found.key,
+    "entries": lambda found: [found.key, entry(found)],
+    "size": lambda found: [found.size, found.expires_at is not None],
+    "score": lambda found: found.value,
     "search": lambda found: [found.key, found.size, found.tags],
 }
 
 
+def entry(found):
+    return [found.value, found.etag, found.expires_at is not None, len(found.siblings)]
+
+
+def outcome(constructor, result):
+    if constructor in ("expire", "persist"):
+        return result.version is not None
+    return result.values if constructor in ("increment_fields", "increment_scores") else result.value
+
+
 def write(constructor, key, value, options=None):
-    if constructor == "create_bounded":
-        return Write.create_bounded(key, *value)
-    result = getattr(Write, constructor)(key, value.encode("latin-1") if constructor == "put" else value)
-    for name, arguments in (options or {}).items():
+    options = dict(options or {})
+    (part,) = options.pop("part", [None])
+    match constructor:
+        case "create_bounded":
+            result = Write.create_bounded(key, *value)
+        case "put":
+            result = Write.put(key, value.encode("latin-1"))
+        case "expire":
+            result = Write.expire(key, value, *options.pop("ttl_seconds"), part=part)
+        case "persist":
+            result = Write.persist(key, value, part=part)
+        case "set_scores" | "increment_scores":
+            # JSON has no NaN or infinity, so the scenarios pass these scores as text.
+            result = getattr(Write, constructor)(key, {name: float(score) for name, score in value.items()})
+        case _:
+            result = getattr(Write, constructor)(key, value)
+    for name, arguments in options.items():
         result = getattr(result, name)(*arguments)
     return result
 

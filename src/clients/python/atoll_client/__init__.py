@@ -15,8 +15,12 @@ from ._namespace import AsyncNamespace
 from ._values import (
     Change,
     Checkpoint,
+    CollectionSize,
+    CollectionType,
+    Entry,
     ListedKey,
     ObjectInfo,
+    Read,
     RecordType,
     Register,
     Sibling,
@@ -26,8 +30,8 @@ from ._values import (
 from ._write import Write
 
 __all__ = [
-    "AsyncClient", "AsyncNamespace", "AtollError", "Change", "Checkpoint", "Client", "Config",
-    "ConnectionLost", "Consistency", "ListedKey", "MergeFailed", "Namespace", "ObjectInfo", "OutcomeUnknown",
-    "PreconditionFailed", "RecordType", "Register", "Rejected", "Sibling", "Unreachable",
-    "Versioned", "Write", "WriteResult",
+    "AsyncClient", "AsyncNamespace", "AtollError", "Change", "Checkpoint", "Client", "CollectionSize",
+    "CollectionType", "Config", "ConnectionLost", "Consistency", "Entry", "ListedKey", "MergeFailed",
+    "Namespace", "ObjectInfo", "OutcomeUnknown", "PreconditionFailed", "Read", "RecordType", "Register",
+    "Rejected", "Sibling", "Unreachable", "Versioned", "Write", "WriteResult",
 ]  # fmt: skip

@@ -66,11 +66,16 @@ class Namespace:
     flag = _blocking(AsyncNamespace.flag)
     contains = _blocking(AsyncNamespace.contains)
     field = _blocking(AsyncNamespace.field)
+    score = _blocking(AsyncNamespace.score)
+    size = _blocking(AsyncNamespace.size)
+    read_many = _blocking(AsyncNamespace.read_many)
     write = _blocking(AsyncNamespace.write)
     batch = _blocking(AsyncNamespace.batch)
     keys = _iterating(AsyncNamespace.keys)
+    entries = _iterating(AsyncNamespace.entries)
     members = _iterating(AsyncNamespace.members)
     fields = _iterating(AsyncNamespace.fields)
+    scores = _iterating(AsyncNamespace.scores)
     search = _iterating(AsyncNamespace.search)
     watch = _iterating(AsyncNamespace.watch)
     store_cursor = _blocking(AsyncNamespace.store_cursor)
@@ -111,7 +116,7 @@ class BaseClient:
 
     def session_token(self) -> str:
         """Returns a token that covers everything this session has read or written."""
-        return self._executor.session.header(LISTING, "")
+        return self._executor.session.header([LISTING], "")
 
     def _copy(self) -> Self:
         client = copy.copy(self)

@@ -14,7 +14,8 @@ class Config(TypedDict, total=False):
             either. The function is called before every attempt, and is responsible for caching and
             refreshing its token. `AsyncClient` also accepts a coroutine function.
         consistency: Overrides the default level of each namespace.
-        preferred_region: Region to use while it is healthy, instead of the nearest region.
+        preferred_region: Region to use while it is healthy, instead of the nearest region. The URL
+            of an endpoint stands for that endpoint's region.
         timeout: Seconds after which a call starts no further attempt. Each attempt waits for a third
             of this time. Defaults to 15.
         ca_file: PEM file with the CAs to trust instead of the system's CAs.

@@ -14,7 +14,7 @@ import random
 import ssl
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -59,7 +59,7 @@ class Call(Generic[T]):
     path: str
     parse: Callable[[httpx.Response], T]
     # The records that the request depends on, if any.
-    scope: str | None = None
+    scopes: Sequence[str] = ()
     body: Any = None
     idempotency_key: str | None = None
     stream: bool = False
@@ -79,6 +79,7 @@ class Executor:
         self.session = Session()
         self.region: str | None = None
         self.consistency = config.get("consistency")
+        self.idempotency_header = "idempotency-key"
         self.timeout = config.get("timeout", 15)
         self.attempt_timeout = min(max(self.timeout / 3, 0.01), 60)
         # A feed is broken after three missed heartbeats.
@@ -171,7 +172,7 @@ class Executor:
                 endpoint.set_region(response.headers.get("atoll-region", endpoint.region))
             # 404 and 412 responses also have a token.
             if token := response.headers.get("atoll-session"):
-                self.session.observe(call.scope, response.headers["atoll-region"], token)
+                self.session.observe(call.scopes, response.headers["atoll-region"], token)
             # 300 carries the siblings of a register.
             if response.status_code <= 300:
                 return call.parse(response)
@@ -184,13 +185,13 @@ class Executor:
         token = await provided if inspect.isawaitable(provided) else provided
         headers = {
             "authorization": token and f"Bearer {token.strip()}",
-            "idempotency-key": call.idempotency_key,
+            self.idempotency_header: call.idempotency_key,
             "atoll-retry": call.idempotency_key and earlier,
-            "atoll-session": call.scope and self.session.header(call.scope, region),
-            "atoll-expect-region": (call.scope or self.region) and region,
+            "atoll-session": self.session.header(call.scopes, region) if call.scopes else None,
+            "atoll-expect-region": region if call.scopes or self.region else None,
             # Each attempt to open a stream resolves the host name again.
             "connection": "close" if call.stream else None,
-            "atoll-consistency": call.scope and self.consistency,
+            "atoll-consistency": self.consistency if call.scopes else None,
         }
         for name, value in headers.items():
             # The error from httpx would quote the value, which can be a secret.

@@ -2,9 +2,11 @@
 
 import base64
 import json
+import math
 import secrets
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
+from datetime import datetime
 from typing import Any, Literal, TypeVar, get_args
 from urllib.parse import quote, urlencode
 
@@ -16,18 +18,26 @@ from ._session import LISTING, SEARCH, scope_of
 from ._values import (
     Change,
     Checkpoint,
+    CollectionSize,
+    CollectionType,
+    Entry,
     ListedKey,
     ObjectInfo,
+    Read,
     RecordType,
     Register,
     Sibling,
     Versioned,
     WriteResult,
+    address,
     from_json,
 )
 from ._write import Write
 
 T = TypeVar("T")
+
+# Largest page that a node returns.
+PAGE_ITEMS_MAX = 1000
 
 
 class AsyncNamespace:
@@ -87,6 +97,38 @@ class AsyncNamespace:
         """Reads a field of a map. Returns None if it does not exist."""
         return await self._read(_versioned(None), "maps", key, field)
 
+    async def score(self, key: str, member: str) -> Versioned[float] | None:
+        """Reads the score of a member of a sorted set. Returns None if the member does not exist."""
+        return await self._read(_versioned("score"), "sorted_sets", key, member)
+
+    async def size(self, record_type: CollectionType, key: str) -> CollectionSize:
+        """Counts the members or fields of a collection, which is empty if it does not exist."""
+
+        def parse(response: httpx.Response) -> CollectionSize:
+            body = response.json()
+            return CollectionSize(body["size"], _expiration(body))
+
+        path = self._path(_plural(record_type, CollectionType), key, size="true")
+        return await self._executor.run(Call("GET", path, parse, self._scope(key)))
+
+    async def read_many(self, reads: Iterable[Read]) -> list[Entry | None]:
+        """Reads up to 1,000 records with at most 16 MiB of values in one request.
+
+        The results are in request order, with None for each missing record, including counters. Keys
+        that share a hash tag are read atomically. If a merge handler fails, the entry has `siblings`.
+        """
+        records = list(reads)
+        if not records:
+            return []
+
+        def parse(response: httpx.Response) -> list[Entry | None]:
+            results = zip(records, response.json()["results"], strict=True)
+            return [_entry(read.record_type, read.key, found) if found["found"] else None for read, found in results]
+
+        scopes = list({scope_of(self._name, read.key) for read in records})
+        body = {"records": [address(*read) for read in records]}
+        return await self._executor.run(Call("POST", self._path("read"), parse, scopes, body))
+
     async def write(self, write: Write, *, idempotency_key: str | None = None) -> WriteResult:
         """Applies one write, like a `batch` of one."""
         return (await self.batch([write], idempotency_key=idempotency_key))[0]
@@ -117,32 +159,92 @@ class AsyncNamespace:
         )
         return await self._executor.run(call)
 
-    async def keys(self, record_type: RecordType, prefix: str = "") -> AsyncGenerator[ListedKey, None]:
-        """Lists the keys of one record type that start with `prefix`, in byte order."""
-        if record_type not in get_args(RecordType):
-            raise ValueError(f"unknown record type {record_type!r}: use one of {get_args(RecordType)}")
-        async for page in self._pages(LISTING, f"{record_type}s", prefix=prefix):
+    async def keys(
+        self,
+        record_type: RecordType,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+    ) -> AsyncGenerator[ListedKey, None]:
+        """Lists the keys of one record type that start with `prefix`, in byte order.
+
+        `start` is the inclusive lower bound and `end` the exclusive upper bound, in both directions.
+        """
+        query = _range(start, end, reverse)
+        async for page in self._pages([LISTING], _plural(record_type, RecordType), prefix=prefix, **query):
             for listed in page["keys"]:
                 yield from_json(ListedKey, listed)
 
-    async def members(self, key: str) -> AsyncGenerator[str, None]:
-        """Lists the members of a set in byte order."""
-        async for page in self._pages(self._scope(key), "sets", key):
+    async def entries(
+        self,
+        record_type: Literal["register", "counter", "flag", "bounded_counter"],
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+    ) -> AsyncGenerator[Entry, None]:
+        """Lists records like `keys`, with their values."""
+        query = _range(start, end, reverse) | {"prefix": prefix, "values": "true"}
+        async for page in self._pages([LISTING], _plural(record_type, RecordType), **query):
+            for listed in page["keys"]:
+                yield _entry(record_type, listed["key"], listed)
+
+    async def members(
+        self, key: str, *, start: str | None = None, end: str | None = None, reverse: bool = False
+    ) -> AsyncGenerator[str, None]:
+        """Lists the members of a set in byte order, within the same kind of range as `keys`."""
+        async for page in self._pages(self._scope(key), "sets", key, **_range(start, end, reverse)):
             for member in page["members"]:
                 yield member
 
-    async def fields(self, key: str) -> AsyncGenerator[tuple[str, Any], None]:
-        """Lists the names and values of a map's fields in byte order."""
-        async for page in self._pages(self._scope(key), "maps", key):
+    async def fields(
+        self, key: str, *, start: str | None = None, end: str | None = None, reverse: bool = False
+    ) -> AsyncGenerator[tuple[str, Any], None]:
+        """Lists a map's field names and values in byte order, within the same kind of range as `keys`."""
+        async for page in self._pages(self._scope(key), "maps", key, **_range(start, end, reverse)):
             for field in page["fields"].items():
                 yield field
+
+    async def scores(
+        self,
+        key: str,
+        *,
+        min: float | None = None,
+        max: float | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> AsyncGenerator[tuple[str, float], None]:
+        """Lists the members and scores of a sorted set, ordered by score and then by member.
+
+        `min` and `max` are inclusive. For the top ten, pass `reverse=True, limit=10`. A member whose
+        score changes between two pages can be repeated or omitted.
+        """
+        if limit == 0:
+            return
+        query = {
+            "min": None if min is None or min == -math.inf else str(min),
+            "max": None if max is None or max == math.inf else str(max),
+            "reverse": "true" if reverse else None,
+            "limit": str(limit) if limit and limit < PAGE_ITEMS_MAX else None,
+        }
+        count = 0
+        async with aclosing(self._pages(self._scope(key), "sorted_sets", key, **query)) as pages:
+            async for page in pages:
+                for found in page["members"]:
+                    yield found["member"], found["score"]
+                    count += 1
+                    if count == limit:
+                        return
 
     async def search(self, query: str, prefix: str = "") -> AsyncGenerator[ObjectInfo, None]:
         """Finds the objects under `prefix` that match a query, such as `tag.env=prod size>=1MiB`.
 
         The bucket must have the `search_index` setting.
         """
-        async for page in self._pages(SEARCH, "search", q=query, prefix=prefix):
+        async for page in self._pages([SEARCH], "search", q=query, prefix=prefix):
             for found in page["objects"]:
                 yield from_json(ObjectInfo, found, tags=found.get("tags") or {})
 
@@ -224,8 +326,8 @@ class AsyncNamespace:
         """Changes the given settings, such as `{"conflict_policy": "siblings"}`."""
         await self._executor.run(Call("PUT", self._path(), lambda _: None, body=dict(settings)))
 
-    def _scope(self, key: str) -> str:
-        return scope_of(self._name, key)
+    def _scope(self, key: str) -> list[str]:
+        return [scope_of(self._name, key)]
 
     def _path(self, *segments: str, **query: str | None) -> str:
         path = "/".join(["/v1/data", *map(_segment, [self._name, *segments])])
@@ -246,11 +348,13 @@ class AsyncNamespace:
                 return None
             raise
 
-    async def _pages(self, scope: str, *segments: str, **query: str) -> AsyncGenerator[Any, None]:
+    async def _pages(
+        self, scopes: list[str], *segments: str, **query: str | None
+    ) -> AsyncGenerator[Any, None]:
         after = None
         while True:
             page = await self._executor.run(
-                Call("GET", self._path(*segments, **query, after=after), httpx.Response.json, scope)
+                Call("GET", self._path(*segments, **query, after=after), httpx.Response.json, scopes)
             )
             yield page
             if page["next"] is None:
@@ -267,6 +371,48 @@ def _segment(name: str) -> str:
     return quote(name, safe="")
 
 
+def _plural(record_type: str, allowed: object) -> str:
+    if record_type not in get_args(allowed):
+        raise ValueError(f"invalid record type {record_type!r}: use one of {get_args(allowed)}")
+    return f"{record_type}s"
+
+
+def _range(start: str | None, end: str | None, reverse: bool) -> dict[str, str | None]:
+    return {"start": start, "end": end, "reverse": "true" if reverse else None}
+
+
+def _expiration(fields: dict[str, Any]) -> datetime | None:
+    return datetime.fromisoformat(text) if (text := fields.get("expires_at")) else None
+
+
+def _siblings(fields: dict[str, Any]) -> list[Sibling]:
+    return [
+        from_json(Sibling, found, value=base64.b64decode(found["value_base64"]))
+        for found in fields.get("siblings", [])
+    ]
+
+
+def _entry(record_type: RecordType, key: str, found: dict[str, Any]) -> Entry:
+    siblings = _siblings(found)
+    content_type = siblings[0].content_type if siblings else found.get("content_type", "")
+    value: Any
+    match record_type:
+        case "register" if siblings:
+            value = siblings[0].value
+        case "register":
+            value = found["value"].encode() if "value" in found else base64.b64decode(found["value_base64"])
+        case "set":
+            value = True
+        case "flag":
+            value = found["enabled"]
+        case "sorted_set":
+            value = found["score"]
+        case _:
+            value = found["value"]
+    context = found.get("context", "")
+    return Entry(key, value, found.get("etag", ""), _expiration(found), content_type, context, siblings)
+
+
 def _versioned(field: str | None) -> Callable[[httpx.Response], Versioned[Any]]:
     return lambda response: Versioned(
         response.json()[field] if field else response.json(), response.headers.get("etag")
@@ -281,10 +427,7 @@ def _register(response: httpx.Response) -> Register:
         return Register(response.content, content_type, etag, context, [], merged_by)
     if error := response.json().get("merge_error"):
         raise MergeFailed(error["reason"], error["detail"])
-    siblings = [
-        from_json(Sibling, found, value=base64.b64decode(found["value_base64"]))
-        for found in response.json()["siblings"]
-    ]
+    siblings = _siblings(response.json())
     return Register(siblings[0].value, siblings[0].content_type, etag, context, siblings)
 
 
@@ -294,10 +437,10 @@ def _event(line: bytes) -> Change | Checkpoint:
         raise Rejected(event["status"], line)
     if event["event"] == "checkpoint":
         return from_json(Checkpoint, event)
-    value = event.get("value")
+    value = event.get("score", event.get("value"))
     if "value_base64" in event:
         value = base64.b64decode(event["value_base64"])
     elif event["type"] == "register" and value is not None:
         value = value.encode()
     part = event.get("member") or event.get("field") or event.get("version_id")
-    return Change(event["op"], event["type"], event["key"], part, value, event)
+    return Change(event["op"], event["type"], event["key"], part, value, event, _expiration(event))

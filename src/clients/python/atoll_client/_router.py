@@ -100,6 +100,7 @@ class Router:
         """
         placement = self.placements.get(namespace, [])
         current = placement[0] if placement else self.current_region
+        preferred = next((found.region for found in self.endpoints if found.url == preferred), preferred)
 
         def rank(endpoint: Endpoint) -> tuple[float, ...]:
             margin = SWITCH_MARGIN * (endpoint.region != current)

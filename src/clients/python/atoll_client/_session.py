@@ -5,7 +5,7 @@ import functools
 import re
 import threading
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 # Number of keys in each of a region's two generations. Covers much more than the replication lag at
 # typical request rates, in a few megabytes.
@@ -62,25 +62,27 @@ class Session:
         self.by_issuer: dict[str, Issued] = defaultdict(Issued)
         self.lock = threading.Lock()
 
-    def observe(self, scope: str | None, issuer: str, token: str) -> None:
+    def observe(self, scopes: Sequence[str], issuer: str, token: str) -> None:
         with self.lock:
             issued = self.by_issuer[issuer]
             issued.all = frontier([*issued.all, token])
-            if scope and scope not in (LISTING, SEARCH):
-                issued.current[scope] = frontier([*issued.current.get(scope, ()), token])
+            for scope in scopes:
+                if scope not in (LISTING, SEARCH):
+                    issued.current[scope] = frontier([*issued.current.get(scope, ()), token])
             if len(issued.current) >= GENERATION_KEYS_MAX:
                 issued.evicted = frontier(
                     old for tokens in (issued.evicted, *issued.previous.values()) for old in tokens
                 )
                 issued.previous, issued.current = issued.current, {}
 
-    def header(self, scope: str, region: str) -> str:
+    def header(self, scopes: Sequence[str], region: str) -> str:
         """Returns the `Atoll-Session` header for a request to `region`, which may be empty."""
         tokens = list(self.imported)
         with self.lock:
             for issuer, issued in self.by_issuer.items():
-                tokens += issued.previous.get(scope, []) + issued.current.get(scope, [])
+                for scope in scopes:
+                    tokens += issued.previous.get(scope, []) + issued.current.get(scope, [])
                 # A region has all the data that it has served.
-                if issuer != region and scope != SEARCH:
-                    tokens += issued.all if scope == LISTING else issued.evicted
+                if issuer != region and SEARCH not in scopes:
+                    tokens += issued.all if LISTING in scopes else issued.evicted
         return ",".join(frontier(tokens))

@@ -2,9 +2,11 @@
 
 import json
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypeVar
+from datetime import datetime
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
-RecordType = Literal["register", "counter", "set", "map", "flag", "bounded_counter"]
+RecordType = Literal["register", "counter", "set", "map", "flag", "bounded_counter", "sorted_set"]
+CollectionType = Literal["set", "map", "sorted_set"]
 
 T = TypeVar("T")
 
@@ -12,6 +14,22 @@ T = TypeVar("T")
 def from_json(kind: type[T], fields: dict[str, Any], **overrides: Any) -> T:
     """Creates a dataclass. Ignores unknown fields, which newer nodes may add."""
     return kind(**{name: fields.get(name) for name in kind.__annotations__} | overrides)
+
+
+def address(record_type: RecordType, key: str, part: str | None) -> dict[str, str]:
+    """Returns the JSON fields that identify a record, or one member or field of a record."""
+    fields = {"type": record_type, "key": key}
+    if part is not None:
+        fields["field" if record_type == "map" else "member"] = part
+    return fields
+
+
+class Read(NamedTuple):
+    """A record for `Namespace.read_many`. A set, map or sorted set needs a member or field as `part`."""
+
+    record_type: RecordType
+    key: str
+    part: str | None = None
 
 
 @dataclass(frozen=True)
@@ -49,8 +67,38 @@ class Register:
 
 
 @dataclass(frozen=True)
+class Entry:
+    """A result of `Namespace.read_many` or `Namespace.entries`.
+
+    Attributes:
+        value: A register's bytes, a counter's total, a flag's state, a field's JSON, a score, or True
+            for a set member. For a register with siblings, the newest value.
+        expires_at: None if the value has no TTL.
+        content_type: Empty except for a register.
+        context: As in `Register`.
+        siblings: As in `Register`.
+    """
+
+    key: str
+    value: Any
+    etag: str
+    expires_at: datetime | None
+    content_type: str
+    context: str
+    siblings: list[Sibling]
+
+
+@dataclass(frozen=True)
+class CollectionSize:
+    """The number of members or fields. `expires_at` is set if the whole collection has a TTL."""
+
+    size: int
+    expires_at: datetime | None
+
+
+@dataclass(frozen=True)
 class Versioned(Generic[T]):
-    """The value of a counter, flag or map field. `etag` is None for a counter that does not exist."""
+    """A counter, flag, map field or score. `etag` is None for a counter that does not exist."""
 
     value: T
     etag: str | None
@@ -68,6 +116,7 @@ class WriteResult:
         value: The counter's new value in the region that applied the write.
         added: Number of new set members.
         removed: Number of removed members or fields.
+        values: The new value of each incremented field or score.
     """
 
     version: str | None
@@ -75,6 +124,7 @@ class WriteResult:
     value: int | None
     added: int | None
     removed: int | None
+    values: dict[str, int | float] | None = None
 
 
 @dataclass(frozen=True)
@@ -99,20 +149,23 @@ class ObjectInfo:
 
 @dataclass(frozen=True)
 class Change:
-    """The resulting value of one register, counter, flag, set member, map field or object version.
+    """The resulting value of one register, counter, flag, member, map field or object version.
 
     Attributes:
-        part: The set member, map field or object version ID.
-        value: A register's bytes, a counter's total, a flag's state or a field's JSON.
+        op: `expire` reports that the TTL of a whole set, map or sorted set was changed or removed.
+        part: The member, map field or object version ID.
+        value: A register's bytes, a counter's total, a flag's state, a field's JSON or a score.
         details: The whole event, including `region`, `time`, `conflict`, `siblings` and `object`.
+        expires_at: None if there is no TTL.
     """
 
-    op: Literal["put", "delete"]
+    op: Literal["put", "delete", "expire"]
     record_type: RecordType | Literal["object"]
     key: str
     part: str | None
     value: Any
     details: dict[str, Any]
+    expires_at: datetime | None = None
 
 
 @dataclass(frozen=True)

@@ -2,10 +2,11 @@
 
 import base64
 import json
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Self
 
-from ._values import RecordType
+from ._values import RecordType, address
 
 
 class Write:
@@ -69,6 +70,29 @@ class Write:
         return cls(type="map", op="update", key=key, remove=_names(fields))
 
     @classmethod
+    def increment_fields(cls, key: str, amounts: Mapping[str, float]) -> Self:
+        """Adds to numeric fields of a map. A missing field counts as 0, and a field keeps its TTL.
+
+        Is rejected with `conflict` if a field is not a number.
+        """
+        return cls(type="map", op="update", key=key, increment=_finite(amounts))
+
+    @classmethod
+    def set_scores(cls, key: str, scores: Mapping[str, float]) -> Self:
+        """Adds members to a sorted set, or replaces their scores."""
+        return cls(type="sorted_set", op="update", key=key, set=_finite(scores))
+
+    @classmethod
+    def increment_scores(cls, key: str, amounts: Mapping[str, float]) -> Self:
+        """Adds to scores in a sorted set. A missing member starts at 0."""
+        return cls(type="sorted_set", op="update", key=key, increment=_finite(amounts))
+
+    @classmethod
+    def remove_scores(cls, key: str, members: Iterable[str]) -> Self:
+        """Removes members from a sorted set. A concurrent update wins."""
+        return cls(type="sorted_set", op="update", key=key, remove=_names(members))
+
+    @classmethod
     def set_flag(cls, key: str, enabled: bool) -> Self:
         """Enables or disables a flag. A concurrent enable wins."""
         return cls(type="flag", op="put", key=key, enabled=enabled)
@@ -77,6 +101,19 @@ class Write:
     def delete(cls, record_type: RecordType, key: str) -> Self:
         """Deletes a whole record, if it exists."""
         return cls(type=record_type, op="delete", key=key)
+
+    @classmethod
+    def expire(cls, record_type: RecordType, key: str, seconds: int, *, part: str | None = None) -> Self:
+        """Sets the TTL of a record, or of the member or field `part`, without changing its value.
+
+        If the target does not exist, nothing changes and the result's `version` is None.
+        """
+        return cls(op="expire", ttl_seconds=seconds, **address(record_type, key, part))
+
+    @classmethod
+    def persist(cls, record_type: RecordType, key: str, *, part: str | None = None) -> Self:
+        """Removes the TTL of a record, member or field. The result is the same as for `expire`."""
+        return cls(op="expire", ttl_seconds=None, **address(record_type, key, part))
 
     def content_type(self, content_type: str) -> Self:
         """Sets the content type of a register."""
@@ -93,6 +130,10 @@ class Write:
         """
         return self.if_absent() if etag is None else self._with(if_match=etag)
 
+    def if_present(self) -> Self:
+        """Requires that the record, member or field exists."""
+        return self._with(if_match="*")
+
     def if_absent(self) -> Self:
         """Requires that the record, member or field does not exist."""
         return self._with(if_none_match="*")
@@ -103,6 +144,13 @@ class Write:
 
     def _with(self, **options: Any) -> Self:
         return type(self)(**self.operation | options)
+
+
+def _finite(numbers: Mapping[str, float]) -> dict[str, float]:
+    for name, number in numbers.items():
+        if not math.isfinite(number):
+            raise ValueError(f"the number for {name!r} is {number}, but must be finite")
+    return dict(numbers)
 
 
 def _names(names: Iterable[str]) -> list[str]:

@@ -1,6 +1,6 @@
 // The conflicts page, which compares each losing version with the current value.
 
-import { get, nullIfMissing, path, post, regionsOf, state } from "./api.js";
+import { get, nullIfMissing, parseExactly, path, post, regionsOf, state } from "./api.js";
 import { diff } from "./diff.js";
 import { bytes, describeData, fromBase64, time } from "./format.js";
 import { placementPicker } from "./placements.js";
@@ -75,7 +75,7 @@ function conflictCard(conflict, target) {
         namespace,
         " / ",
         isSystem ? name(conflict.key) : keyLink(conflict),
-        type === "map" && [" / ", name(field)],
+        ["map", "sorted_set"].includes(type) && [" / ", name(field)],
         " ",
         badge(reason),
       ],
@@ -104,7 +104,10 @@ async function currentValue({ namespace, type, key, field }, target) {
   }
   const url = path`data/${namespace}/${type}s/${key}` + (field ? path`/${field}` : "");
   const newest = (await readValue(url, target)).versions.at(-1);
-  return { text: newest ? describeData(newest.data) : DELETED, version: newest?.version };
+  if (!newest) return { text: DELETED };
+  const text = describeData(newest.data);
+  const isScore = type === "sorted_set";
+  return { text: isScore ? JSON.stringify(parseExactly(text).score) : text, version: newest.version };
 }
 
 const describeObject = (type, size) => `Type: ${type ?? "unknown"}\nSize: ${bytes(size)}`;

@@ -14,7 +14,7 @@ import {
   remove,
   request,
 } from "./api.js";
-import { asText, describeData, fromBase64, time, toBase64, truncate } from "./format.js";
+import { asText, count, describeData, fromBase64, time, toBase64, truncate } from "./format.js";
 import {
   actions,
   badge,
@@ -30,9 +30,11 @@ import {
   header,
   link,
   live,
+  muted,
   name,
   notice,
   pager,
+  picker,
 } from "./ui.js";
 
 export const RECORD_TYPES = {
@@ -51,10 +53,16 @@ export const RECORD_TYPES = {
     description: "A set holds strings. An addition wins over a concurrent removal.",
   },
   maps: { view: map, description: "A map holds JSON fields, which merge independently." },
+  sorted_sets: {
+    view: sortedSet,
+    description: "A sorted set ranks its members by score, and sums the increments of all regions.",
+  },
   flags: { view: flag, description: "A flag is either enabled or disabled." },
 };
 
-export function recordPage({ namespace, tab = "registers", key, after }) {
+const ORDERS = { descending: "Highest first", ascending: "Lowest first" };
+
+export function recordPage({ namespace, tab = "registers", key, after, order, skipped }) {
   if (!Object.hasOwn(RECORD_TYPES, tab)) throw new Error("The link has an unknown record type.");
   const url = path`data/${namespace}/${tab}/${key}`;
   const column = (target) => {
@@ -70,19 +78,23 @@ export function recordPage({ namespace, tab = "registers", key, after }) {
       null,
       h(
         ".body",
-        live(() => RECORD_TYPES[tab].view({ url, target, after, deletion }), 2000),
+        live(() => RECORD_TYPES[tab].view({ url, target, after, order, skipped, deletion }), 2000),
       ),
     );
     element.ariaLabel = target;
     return element;
   };
   return [
-    header(name(key), [
-      link("Records", "records"),
-      " / ",
-      link(namespace, "records", { namespace, tab }),
-      ` · ${RECORD_TYPES[tab].description}`,
-    ]),
+    header(
+      name(key),
+      [
+        link("Records", "records"),
+        " / ",
+        link(namespace, "records", { namespace, tab }),
+        ` · ${RECORD_TYPES[tab].description}`,
+      ],
+      tab === "sorted_sets" && picker("order", "Order", ORDERS, order),
+    ),
     live(async () => {
       // A policy can allow access to records without allowing access to the settings.
       const { placement } = await get(path`data/${namespace}`).catch(() => ({}));
@@ -130,6 +142,24 @@ const ttlField = (expiresAt) =>
     value: remainingSeconds(expiresAt),
     placeholder: "Unlimited",
   });
+
+const expiryOf = (response) => response?.headers.get("Atoll-Expires-At");
+
+/** Sets or removes the TTL of a record or of one part, without rewriting the value. */
+function editTtl(url, target, expiresAt) {
+  dialog(
+    `Change the TTL in ${target}`,
+    [h("p", "The new TTL starts now. Leave it empty to remove the TTL."), ttlField(expiresAt)],
+    async ({ ttl_seconds }) => {
+      const json = { ttl_seconds: ttl_seconds ? Number(ttl_seconds) : null };
+      await request("PATCH", url, { target, json });
+    },
+  );
+}
+
+const ttlButton = ({ url, target }, expiresAt) =>
+  button("Change TTL", () => editTtl(url, target, expiresAt));
+const expiryFact = (expiresAt) => expiresAt && facts({ Expires: time(expiresAt) });
 
 /** Edits the stored bytes without parsing them. `condition` protects a concurrent change. */
 function editValue(
@@ -191,13 +221,20 @@ async function register(record) {
       }),
       hasSiblings && editing(edit("Resolve with this version", version)),
     ]),
-    editing(!hasSiblings && edit("Edit", versions[0]), record.deletion()),
+    editing(
+      !hasSiblings && [edit("Edit", versions[0]), ttlButton(record, versions[0].expires_at)],
+      record.deletion(),
+    ),
   ];
 }
 
+/** Returns the headers that keep a dialog from adding twice if it is submitted again after a timeout. */
+const idempotent = () => ({
+  "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
+});
+
 function addAmount(url, target) {
-  // Submitting the dialog again after a timeout must not add twice.
-  const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
+  const headers = idempotent();
   dialog(
     `Add in ${target}`,
     field("amount", "Amount", {
@@ -211,11 +248,15 @@ function addAmount(url, target) {
 }
 
 async function counter({ url, target, deletion }) {
-  const { value, value_text } = await get(url, { target, headers: LOCAL });
+  const response = await request("GET", url, { target, headers: LOCAL });
+  const { value, value_text } = await response.json();
+  const exists = response.headers.has("ETag");
   return [
     h("strong.figure", BigInt(value_text ?? value).toLocaleString("en")),
+    expiryFact(expiryOf(response)),
     editing(
       button("Add", () => addAmount(url, target)),
+      exists && ttlButton({ url, target }, expiryOf(response)),
       deletion(),
     ),
   ];
@@ -253,34 +294,81 @@ async function flag({ url, target, deletion }) {
     put(url, {
       target,
       json: { enabled: !enabled },
-      query: { ttl_seconds: remainingSeconds(response?.headers.get("Atoll-Expires-At")) },
+      query: { ttl_seconds: remainingSeconds(expiryOf(response)) },
     });
   return [
     h("p", badge(enabled ? "enabled" : "disabled")),
-    editing(button(enabled ? "Disable" : "Enable", toggle), deletion()),
+    expiryFact(expiryOf(response)),
+    editing(
+      button(enabled ? "Disable" : "Enable", toggle),
+      response && ttlButton({ url, target }, expiryOf(response)),
+      deletion(),
+    ),
   ];
 }
 
-async function readParts({ url, target, after }) {
-  const response = await request("GET", url, {
-    target,
-    headers: LOCAL,
-    query: { after, limit: PAGE_SIZE },
-  });
-  return parseExactly(await response.text());
+/** Reads one page of a set, map or sorted set, with the size and the expiry of the whole collection. */
+async function readParts({ url, target, after }, reverse) {
+  const options = { target, headers: LOCAL };
+  const [response, { size }] = await Promise.all([
+    request("GET", url, { ...options, query: { after, reverse, limit: PAGE_SIZE } }),
+    get(url, { ...options, query: { size: "true" } }),
+  ]);
+  return { ...parseExactly(await response.text()), size };
 }
 
-/** Creates the list item for a set member or a map field. */
+/** Creates the list item for a member or a map field. */
 function part({ url, target }, key, value, edit) {
   const removal = dangerButton("Remove", key, "The removal replicates to the other regions.", () =>
     post(url, { target, json: { remove: [key] } }),
   );
-  return h("li", { "data-key": key }, h("", name(key), value), editing(edit, removal));
+  const changeTtl = async () => {
+    const partUrl = url + path`/${key}`;
+    const response = await request("GET", partUrl, { target, headers: LOCAL });
+    editTtl(partUrl, target, expiryOf(response));
+  };
+  const buttons = editing(edit, button("TTL", changeTtl), removal);
+  return h("li", { "data-key": key }, h("", name(key), value), buttons);
 }
+
+/** Lays out one page of a collection. `noun` is `member` or `field`. */
+function collection(record, { size, expires_at, next }, noun, items, add) {
+  const skipped = (record.after ? Number(record.skipped) : 0) + items.length;
+  return [
+    size > 0 && facts({ Size: count(size, noun), Expires: expires_at && time(expires_at) }),
+    items.length ? h("ul.parts", items) : empty(`No ${noun}s in this region`),
+    editing(
+      button(`Add ${noun}`, add),
+      size > 0 && ttlButton(record, expires_at),
+      record.deletion(),
+    ),
+    pager(next, { skipped }),
+  ];
+}
+
+/** Creates an input for a JSON number, which is sent as typed so that it is not rounded. */
+const numberField = (name, label, value) =>
+  field(name, label, {
+    value,
+    required: true,
+    pattern: "-?(0|[1-9][0-9]*)(\\.[0-9]+)?([eE][+\\-]?[0-9]+)?",
+    title: "A number, such as 10 or -2.5",
+  });
+const numberUpdate = (operation, key, number) =>
+  `{"${operation}":{${JSON.stringify(key)}:${number}}}`;
+
+/** Creates the button that adds to a score or to a numeric field. */
+const incrementButton = ({ url, target }, key) =>
+  button("Increment", () => {
+    const headers = idempotent();
+    dialog(`Increment in ${target}`, numberField("amount", "Amount", 1), ({ amount }) =>
+      post(url, { target, headers, body: numberUpdate("increment", key, amount) }),
+    );
+  });
 
 async function set(record) {
   const { url, target } = record;
-  const { members, next } = await readParts(record);
+  const page = await readParts(record);
   const add = () =>
     dialog(
       `Add a member in ${target}`,
@@ -288,21 +376,43 @@ async function set(record) {
       ({ member, ttl_seconds }) =>
         post(url, { target, query: { ttl_seconds }, json: { add: [member] } }),
     );
-  return [
-    members.length
-      ? h(
-          "ul.parts",
-          members.map((member) => part(record, member)),
-        )
-      : empty("No members in this region"),
-    editing(button("Add member", add), record.deletion()),
-    pager(next),
-  ];
+  const items = page.members.map((member) => part(record, member));
+  return collection(record, page, "member", items, add);
+}
+
+async function sortedSet(record) {
+  const { url, target, after, order, skipped } = record;
+  const page = await readParts(record, order !== "ascending" && "true");
+  const assign = ({ member, score, ttl_seconds }) =>
+    post(url, { target, query: { ttl_seconds }, body: numberUpdate("set", member, score) });
+  const add = () =>
+    dialog(
+      `Add a member in ${target}`,
+      [field("member", "Member", { required: true }), numberField("score", "Score"), ttlField()],
+      assign,
+    );
+  const firstRank = 1 + (after ? Number(skipped) : 0);
+  const items = page.members.map(({ member, score, expires_at }, index) => {
+    const text = JSON.stringify(score);
+    const edit = () =>
+      dialog(
+        `Set the score in ${target}`,
+        [numberField("score", "Score", text), ttlField(expires_at)],
+        (values) => assign({ ...values, member }),
+      );
+    const details = h(
+      "p",
+      h("code", text),
+      muted(` · rank ${firstRank + index}`, expires_at && ` · expires ${time(expires_at)}`),
+    );
+    return part(record, member, details, [button("Edit", edit), incrementButton(record, member)]);
+  });
+  return collection(record, page, "member", items, add);
 }
 
 async function map(record) {
   const { url, target } = record;
-  const { fields, next } = await readParts(record);
+  const page = await readParts(record);
   const add = () =>
     dialog(
       `Add a field in ${target}`,
@@ -323,17 +433,13 @@ async function map(record) {
     const { versions, condition } = await readValue(fieldUrl, target);
     editValue({ url: fieldUrl, target, isField: true }, condition, versions[0]);
   };
-  const items = Object.entries(fields).map(([key, value]) =>
-    part(
-      record,
-      key,
-      h("p", h("code", truncate(JSON.stringify(value), 200))),
+  const items = Object.entries(page.fields).map(([key, value]) => {
+    const text = JSON.stringify(value);
+    const isNumber = /^-?[0-9]/.test(text);
+    return part(record, key, h("p", h("code", truncate(text, 200))), [
       button("Edit", () => edit(url + path`/${key}`)),
-    ),
-  );
-  return [
-    items.length ? h("ul.parts", items) : empty("No fields in this region"),
-    editing(button("Add field", add), record.deletion()),
-    pager(next),
-  ];
+      isNumber && incrementButton(record, key),
+    ]);
+  });
+  return collection(record, page, "field", items, add);
 }

@@ -56,7 +56,7 @@ export function recordsPage(params) {
     return [
       header(
         "Records",
-        "Registers, counters, sets, maps and flags",
+        "Registers, counters, sets, maps, sorted sets and flags",
         isAdmin() && button("Create namespace", createNamespace),
         open,
       ),
@@ -144,6 +144,8 @@ function keyList({ namespace, tab, prefix, after }) {
             Size: (row) => bytes(row.size),
             Version: (row) => h("code", row.version),
           }),
+          Members: tab.endsWith("sets") && ((row) => number(row.size)),
+          Fields: tab === "maps" && ((row) => number(row.size)),
         },
         empty(`No ${tab.replace("_", " ")} here`, RECORD_TYPES[tab].description),
       ),
@@ -208,7 +210,7 @@ const eventTable = (events) =>
       Key: (event) => [keyLink(event), " ", name(event.member ?? event.field ?? "")],
       Change: (event) => [badge(event.op), " ", event.conflict && badge("conflict", "warn")],
       Type: (event) => event.type,
-      Value: ({ value }) =>
+      Value: ({ score, expires_at, op, value = op === "expire" ? expires_at : score }) =>
         value !== undefined &&
         h("code", truncate(typeof value === "string" ? value : JSON.stringify(value), 80)),
       Region: (event) => event.region,

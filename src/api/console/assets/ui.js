@@ -110,10 +110,13 @@ export function tabs(params, kept, views) {
   return [h("nav.tabs", { "aria-label": "Sections" }, names.map(tab)), views[current](params)];
 }
 
-/** Creates pagination links. The cursor is part of the URL, so Back returns to the previous page. */
-export function pager(next) {
+/**
+ * Creates pagination links. The cursor is part of the URL, so Back returns to the previous page.
+ * `params` are further parameters of the next page.
+ */
+export function pager(next, params) {
   const first = route().params.after && h("a.button", { href: hrefWith({}) }, "First page");
-  const more = next && h("a.button", { href: hrefWith({ after: next }) }, "Next page");
+  const more = next && h("a.button", { href: hrefWith({ ...params, after: next }) }, "Next page");
   return (first || more) && h(".pager", first, more);
 }
 

@@ -118,6 +118,12 @@ impl Cors {
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
             HeaderValue::from_static("*"),
         );
+        // A browser's cache keeps the headers that a 304 omits, such as the expiry of a removed TTL. A page
+        // could bypass the cache itself, but Chromium would then repeat the preflight for every request.
+        headers.insert(
+            header::CACHE_CONTROL,
+            HeaderValue::from_static("no-store, no-transform"),
+        );
         if is_redirect {
             // A browser would follow the redirect without the access key and with `Origin: null`.
             // Without `Location`, the page receives the body, which lists the placement's regions.

@@ -79,6 +79,7 @@ async fn errors_are_readable_and_all_responses_vary_by_origin() {
         assert_eq!(response.header("access-control-allow-origin"), ALLOWED);
         assert_eq!(response.header("access-control-expose-headers"), "*");
         assert_eq!(response.header("access-control-allow-credentials"), "");
+        assert!(response.header("cache-control").contains("no-store"));
         let without_origin = send(node, target, &[header], "").await;
         assert_eq!(without_origin.header("access-control-allow-origin"), "");
         assert_eq!(without_origin.header("vary"), "Origin");

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use atoll_client::RecordKind::{BoundedCounters, Counters, Flags, Maps, Registers, Sets};
+use atoll_client::RecordKind::{BoundedCounters, Counters, Flags, Maps, Registers, Sets, SortedSets};
 use atoll_client::{
-    Client, ClientError, Config, Credentials, Event, Namespace, RecordKind, Sibling, Start, Stream,
-    WatchOptions, Write,
+    Client, ClientError, Config, Credentials, Entry, EntryValue, Event, NameRange, Namespace, RecordKind,
+    ScoreRange, Sibling, Start, Stream, Target, WatchOptions, Write, WriteResult,
 };
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -53,7 +53,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 json!({ "code": "outcome_unknown", "region": region, "key": idempotency_key })
             }
             Err(ClientError::MergeFailed { reason, .. }) => json!({ "code": reason }),
-            Err(ClientError::Path(_) | ClientError::Setup(_)) => json!({ "code": "invalid_name" }),
+            Err(ClientError::Path(_) | ClientError::Setup(_) | ClientError::InvalidNumber { .. }) => {
+                json!({ "code": "invalid_name" })
+            }
             Err(error) => {
                 json!({ "code": error.code().unwrap_or("unreachable"), "message": error.to_string() })
             }
@@ -74,6 +76,12 @@ async fn run(
     let first = text(&arguments[0]);
     let second = text(&arguments[1]);
     let writes = || Vec::from_iter(typed::<Vec<Value>>(arguments).iter().map(write));
+    let reverse = call["reverse"] == true;
+    let range = NameRange {
+        start: call["start"].as_str(),
+        end: call["end"].as_str(),
+        reverse,
+    };
     Ok(match text(&call["method"]) {
         "session_token" => json!(client.session_token()),
         "configure" => json!(namespace.configure(&arguments[0]).await?),
@@ -84,7 +92,12 @@ async fn run(
                 Some(key) => namespace.batch_with_key(&writes(), key).await?,
                 None => namespace.batch(&writes()).await?,
             };
-            results.iter().map(|result| json!(result.value)).collect()
+            let outcome = |(index, result): (usize, &WriteResult)| match text(&arguments[index][0]) {
+                "expire" | "persist" => json!(result.version.is_some()),
+                "increment_fields" | "increment_scores" => json!(result.values),
+                _ => json!(result.value),
+            };
+            results.iter().enumerate().map(outcome).collect()
         }
         "concurrently" => json!(
             try_join_all(writes().into_iter().map(|write| namespace.write(write)))
@@ -115,9 +128,41 @@ async fn run(
                 .await?
                 .map(|field| (field.value, field.etag))
         ),
-        "keys" => collect(namespace.keys(kind(first), second), |listed| json!(listed.key)).await?,
-        "members" => collect(namespace.members(first), Value::from).await?,
-        "fields" => collect(namespace.fields::<Value>(first), |field| json!(field)).await?,
+        "keys" => {
+            collect(namespace.keys_in(kind(first), second, range), |listed| {
+                json!(listed.key)
+            })
+            .await?
+        }
+        "members" => collect(namespace.members_in(first, range), Value::from).await?,
+        "fields" => collect(namespace.fields_in::<Value>(first, range), |field| json!(field)).await?,
+        "entries" => {
+            collect(namespace.entries(kind(first), second, range), |(key, found)| {
+                json!([key, entry(found)])
+            })
+            .await?
+        }
+        "read_many" => {
+            let records = arguments.as_array().into_iter().flatten();
+            let targets = Vec::from_iter(records.map(|record| target(&record[0], &record[1], &record[2])));
+            let entries = namespace.read_many(&targets).await?;
+            entries.into_iter().map(|found| found.map(entry)).collect()
+        }
+        "size" => {
+            let size = namespace.size(kind(first), second).await?;
+            json!([size.size, size.expires_at.is_some()])
+        }
+        "score" => json!(namespace.score(first, second).await?.map(|found| found.value)),
+        "scores" => {
+            let bound = |name: &str| (!call[name].is_null()).then(|| float(&call[name]));
+            let range = ScoreRange {
+                min: bound("min"),
+                max: bound("max"),
+                reverse,
+            };
+            let members = namespace.scores(first, range, typed(&call["limit"]));
+            collect(members, |found| json!([found.member, found.score])).await?
+        }
         "search" => {
             collect(namespace.search(first, second), |found| {
                 json!([found.key, found.size, found.tags])
@@ -147,6 +192,14 @@ async fn run(
 fn event(event: Event) -> Value {
     match event {
         Event::Checkpoint { cursor, .. } => json!(cursor),
+        Event::Change(change) if change.op == "expire" => {
+            json!([
+                change.op,
+                change.key,
+                change.part,
+                change.details.contains_key("expires_at")
+            ])
+        }
         Event::Change(change) => {
             let value = change.binary.map_or(change.value, |bytes| latin1(&bytes).into());
             json!([change.op, change.key, change.part, value])
@@ -154,10 +207,42 @@ fn event(event: Event) -> Value {
     }
 }
 
+/// Returns `[value, etag, has_ttl, sibling_count]`.
+fn entry(entry: Entry) -> Value {
+    let (value, siblings) = match entry.value {
+        EntryValue::Register(register) => (json!(latin1(&register.value)), register.siblings.len()),
+        EntryValue::Counter(value) => (json!(value), 0),
+        EntryValue::Flag(enabled) => (json!(enabled), 0),
+        EntryValue::Member => (json!(true), 0),
+        EntryValue::Field(value) => (value, 0),
+        EntryValue::Score(score) => (json!(score), 0),
+        other => panic!("unknown value {other:?}"),
+    };
+    json!([value, entry.etag, entry.expires_at.is_some(), siblings])
+}
+
+fn target<'a>(type_name: &Value, key: &'a Value, part: &'a Value) -> Target<'a> {
+    Target {
+        kind: kind(text(type_name)),
+        key: text(key),
+        part: part.as_str(),
+    }
+}
+
+/// Converts a number, or a string such as `NaN`.
+fn float(value: &Value) -> f64 {
+    text(value).parse().unwrap_or_else(|_| typed(value))
+}
+
 /// Converts `[constructor, key, value, options]`.
 fn write(parts: &Value) -> Write {
     let key = text(&parts[1]);
     let value = &parts[2];
+    let scores = || {
+        typed::<Map<_, _>>(value)
+            .into_iter()
+            .map(|(member, score)| (member, float(&score)))
+    };
     let write = match text(&parts[0]) {
         "put" => Write::put(key, Vec::from_iter(text(value).chars().map(|c| c as u8))),
         "put_json" => Write::put_json(key, value).expect("JSON values serialize"),
@@ -168,6 +253,15 @@ fn write(parts: &Value) -> Write {
         "remove_members" => Write::remove_members(key, typed::<Vec<String>>(value)),
         "set_fields" => Write::set_fields(key, typed::<Map<_, _>>(value)),
         "remove_fields" => Write::remove_fields(key, typed::<Vec<String>>(value)),
+        "increment_fields" => Write::increment_fields(key, typed::<Map<_, _>>(value)),
+        "set_scores" => Write::set_scores(key, scores()),
+        "increment_scores" => Write::increment_scores(key, scores()),
+        "remove_scores" => Write::remove_scores(key, typed::<Vec<String>>(value)),
+        "expire" => Write::expire(
+            target(&parts[1], value, &parts[3]["part"][0]),
+            typed(&parts[3]["ttl_seconds"][0]),
+        ),
+        "persist" => Write::persist(target(&parts[1], value, &parts[3]["part"][0])),
         "set_flag" => Write::set_flag(key, typed(value)),
         "delete" => Write::delete(kind(key), text(value)),
         other => panic!("unknown write {other}"),
@@ -175,6 +269,7 @@ fn write(parts: &Value) -> Write {
     let options = parts[3].as_object().into_iter().flatten();
     options.fold(write, |write, (name, arguments)| match name.as_str() {
         "context" => write.context(text(&arguments[0])),
+        "part" => write,
         "if_absent" => write.if_absent(),
         "if_match" => write.if_match(text(&arguments[0])),
         "ttl_seconds" => write.ttl_seconds(typed(&arguments[0])),
@@ -196,9 +291,18 @@ async fn collect<T>(items: Stream<T>, convert: fn(T) -> Value) -> Result<Value, 
 }
 
 fn kind(name: &str) -> RecordKind {
-    let mut kinds = [Registers, Counters, Sets, Maps, Flags, BoundedCounters].into_iter();
+    let mut kinds = [
+        Registers,
+        Counters,
+        Sets,
+        Maps,
+        SortedSets,
+        Flags,
+        BoundedCounters,
+    ]
+    .into_iter();
     kinds
-        .find(|kind| kind.plural().starts_with(name))
+        .find(|kind| kind.singular() == name)
         .expect("scenarios use valid record types")
 }
 

@@ -70,6 +70,9 @@ pub enum ClientError {
     Credentials(#[source] Box<dyn Error + Send + Sync>),
     #[error(transparent)]
     Path(#[from] DotSegment),
+    /// A score or an increment is not a finite number. Nothing was sent.
+    #[error("cannot write {key:?}: the score or increment for {name:?} is not a finite number")]
+    InvalidNumber { key: String, name: String },
     #[error("invalid client configuration: {0}")]
     Setup(String),
 }
@@ -110,6 +113,7 @@ impl ClientError {
             Self::Unreachable { .. }
             | Self::Untrusted { .. }
             | Self::Path(_)
+            | Self::InvalidNumber { .. }
             | Self::Setup(_)
             | Self::Credentials(_) => false,
         }

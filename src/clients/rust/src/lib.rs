@@ -10,7 +10,8 @@
 //! | Modules | Purpose |
 //! |---|---|
 //! | `client`, `config`, `error` | The entry point, its settings and its errors |
-//! | `namespace`, `write`, `values`, `watch` | Record operations, results and change feeds |
+//! | `namespace`, `write`, `watch` | Record operations and change feeds |
+//! | `selection`, `values`, `entry` | Arguments and results of reads |
 //! | `attempts`, `router` | Retries, failover, and ranking of endpoints |
 //! | `session` | Session tokens for each key |
 //! | `node` | Single requests to one node, without retries |
@@ -30,7 +31,7 @@
 //! # Making changes
 //!
 //! - **Record operation:** add a constructor to `write.rs`, or a read to `namespace.rs`. A new
-//!   record type also needs a `RecordKind` in `node/types.rs`. Update the Python client too.
+//!   record type also needs a `RecordKind` in `node/types.rs`. Update the other clients too.
 //! - **Admin endpoint or job:** add its bodies and a `NodeClient` method to the area's file in
 //!   `admin/`. Define enums with `open_enum!`, and make new fields of existing bodies optional.
 //! - **Namespace or bucket setting:** add it to the response and to `NamespaceSettingsChange` in
@@ -40,10 +41,12 @@ pub mod admin;
 mod attempts;
 mod client;
 mod config;
+mod entry;
 mod error;
 mod namespace;
 pub mod node;
 mod router;
+mod selection;
 mod session;
 mod values;
 mod watch;
@@ -51,10 +54,12 @@ mod write;
 
 pub use client::Client;
 pub use config::{Config, Consistency, Credentials};
+pub use entry::{Entry, EntryValue};
 pub use error::ClientError;
 pub use namespace::Namespace;
 pub use node::types::RecordKind;
-pub use values::{ListedKey, ObjectInfo, Register, Sibling, Versioned};
+pub use selection::{NameRange, ScoreRange, Target};
+pub use values::{CollectionSize, ListedKey, ObjectInfo, Register, ScoredMember, Sibling, Versioned};
 pub use watch::{Change, Event, Start, WatchOptions};
 pub use write::{Write, WriteResult};
 

@@ -9,13 +9,18 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Value, from_slice, json};
 
-use crate::node::types::{MergeError, RecordName};
+use crate::entry::EntryBody;
+use crate::node::types::RecordName;
 use crate::node::{BufferedResponse, Request, RequestPath, absent_as_none, backoff};
 use crate::session::Scope;
 use crate::{
-    Client, ClientError, Event, ListedKey, ObjectInfo, RecordKind, Register, Sibling, Stream, Versioned,
-    WatchOptions, Write, WriteResult, watch,
+    Client, ClientError, CollectionSize, Entry, Event, ListedKey, NameRange, ObjectInfo, RecordKind,
+    Register, ScoreRange, ScoredMember, Sibling, Stream, Target, Versioned, WatchOptions, Write, WriteResult,
+    watch,
 };
+
+/// Number of members requested per page of a sorted set, which is the default of nodes.
+const PAGE_MEMBERS_MAX: usize = 1000;
 
 /// A handle for a namespace or bucket, from [`Client::namespace`].
 ///
@@ -44,16 +49,11 @@ impl Namespace {
     /// # Errors
     /// Returns [`ClientError::MergeFailed`] if the namespace's merge handler fails.
     pub async fn get(&self, key: &str) -> Result<Option<Register>, ClientError> {
-        let mut register =
-            absent_as_none(self.read(RecordKind::Registers, key, None, Register::parse).await)?;
-        match register.as_mut().and_then(|register| register.merge_error.take()) {
-            Some(MergeError { reason, detail }) => Err(ClientError::MergeFailed {
-                key: key.to_owned(),
-                reason,
-                detail,
-            }),
-            None => Ok(register),
+        let register = absent_as_none(self.read(RecordKind::Registers, key, None, Register::parse).await)?;
+        if let Some(register) = &register {
+            register.check_merge(key)?;
         }
+        Ok(register)
     }
 
     /// Reads a register without running the namespace's merge handler.
@@ -122,6 +122,66 @@ impl Namespace {
         absent_as_none(self.read(RecordKind::Maps, key, Some(field), versioned).await)
     }
 
+    /// Reads the score of a member of a sorted set. Returns `None` if the member does not exist.
+    pub async fn score(&self, key: &str, member: &str) -> Result<Option<Versioned<f64>>, ClientError> {
+        absent_as_none(self.read(RecordKind::SortedSets, key, Some(member), scalar).await)
+    }
+
+    /// Counts the members or fields of a set, map or sorted set.
+    pub async fn size(&self, kind: RecordKind, key: &str) -> Result<CollectionSize, ClientError> {
+        if !kind.is_collection() {
+            return Err(ClientError::Setup(format!(
+                "a {} has no members or fields to count",
+                kind.singular()
+            )));
+        }
+        let namespace = &self.name;
+        let request = Request::get(self.path([kind.plural(), key])?.query("size", "true"));
+        let operation = || RecordName { namespace, key }.describe("get the size of", kind);
+        let parse = |response: &BufferedResponse| from_slice(&response.body);
+        self.client
+            .call(request, &Scope::of_key(namespace, key), None, &operation, parse)
+            .await
+    }
+
+    /// Reads up to 1,000 targets with one request, and returns the results in the same order. The
+    /// result is `None` for a target that does not exist, even if it is a counter.
+    ///
+    /// A target in a collection must name a member or field. Only keys that share a hash tag are
+    /// read atomically.
+    ///
+    /// # Errors
+    /// Fails with `invalid_request` if there are too many targets or their values exceed 16 MiB.
+    /// Returns [`ClientError::MergeFailed`] if the namespace's merge handler fails.
+    pub async fn read_many(&self, targets: &[Target<'_>]) -> Result<Vec<Option<Entry>>, ClientError> {
+        #[derive(Deserialize)]
+        struct Response {
+            results: Vec<EntryBody>,
+        }
+        if targets.is_empty() {
+            return Ok(Vec::new());
+        }
+        let request = Request::json(Method::POST, self.path(["read"])?, &json!({ "records": targets }));
+        let scope = Scope::of_keys(&self.name, targets.iter().map(|target| target.key));
+        let operation = || format!("read records of {}", self.name);
+        let parse = |response: &BufferedResponse| {
+            let Response { results } = from_slice(&response.body)?;
+            if results.len() != targets.len() {
+                return Err(serde_json::Error::custom("wrong number of results"));
+            }
+            std::iter::zip(results, targets)
+                .map(|(body, target)| body.found.then(|| body.parse(target.kind)).transpose())
+                .collect()
+        };
+        let entries: Vec<Option<Entry>> = self.client.call(request, &scope, None, &operation, parse).await?;
+        for (entry, target) in entries.iter().zip(targets) {
+            if let Some(entry) = entry {
+                entry.check_merge(target.key)?;
+            }
+        }
+        Ok(entries)
+    }
+
     /// Applies one write.
     pub async fn write(&self, write: Write) -> Result<WriteResult, ClientError> {
         Ok(self.batch(&[write]).await?.remove(0))
@@ -146,6 +206,7 @@ impl Namespace {
         };
         // Rejects a key that could not be read back.
         self.path([first])?;
+        writes.iter().try_for_each(Write::check_numbers)?;
         let request = Request::json(
             Method::POST,
             self.path(["batch"])?,
@@ -169,20 +230,92 @@ impl Namespace {
 
     /// Lists the keys of one record type that start with `prefix`, in byte order.
     pub fn keys(&self, kind: RecordKind, prefix: &str) -> Stream<ListedKey> {
+        self.keys_in(kind, prefix, NameRange::default())
+    }
+
+    /// Lists the keys of one record type that start with `prefix` and are within `range`.
+    pub fn keys_in(&self, kind: RecordKind, prefix: &str, range: NameRange<'_>) -> Stream<ListedKey> {
+        self.pages(self.listing_path(kind, prefix, range), Scope::Listing, Ok)
+    }
+
+    /// Like [`Namespace::keys_in`], but also returns the values. The node rejects collection types.
+    ///
+    /// # Errors
+    /// Ends with [`ClientError::MergeFailed`] if the namespace's merge handler fails.
+    pub fn entries(&self, kind: RecordKind, prefix: &str, range: NameRange<'_>) -> Stream<(String, Entry)> {
         let path = self
-            .path([kind.plural()])
-            .map(|path| path.query("prefix", prefix));
-        self.pages::<Vec<_>>(path, Scope::Listing)
+            .listing_path(kind, prefix, range)
+            .map(|path| path.query("values", "true"));
+        let parse = move |bodies: Vec<EntryBody>| {
+            let parse_one = |body: EntryBody| Ok((body.key.clone(), body.parse(kind)?));
+            bodies.into_iter().map(parse_one).collect()
+        };
+        let entries: Stream<(String, Entry)> = self.pages(path, Scope::Listing, parse);
+        let checked = stream::try_unfold(entries, |mut entries| async {
+            let Some((key, entry)) = entries.try_next().await? else {
+                return Ok(None);
+            };
+            entry.check_merge(&key)?;
+            Ok(Some(((key, entry), entries)))
+        });
+        checked.boxed()
     }
 
     /// Lists the members of a set in byte order.
     pub fn members(&self, key: &str) -> Stream<String> {
-        self.pages::<Vec<_>>(self.path(["sets", key]), Scope::of_key(&self.name, key))
+        self.members_in(key, NameRange::default())
+    }
+
+    /// Lists the members of a set that are within `range`.
+    pub fn members_in(&self, key: &str, range: NameRange<'_>) -> Stream<String> {
+        let path = self.path(["sets", key]).map(|path| range.apply(path));
+        self.pages(path, Scope::of_key(&self.name, key), Ok)
     }
 
     /// Lists the names and values of a map's fields in byte order.
     pub fn fields<T: DeserializeOwned + Send + 'static>(&self, key: &str) -> Stream<(String, T)> {
-        self.pages::<BTreeMap<_, _>>(self.path(["maps", key]), Scope::of_key(&self.name, key))
+        self.fields_in(key, NameRange::default())
+    }
+
+    /// Lists the fields of a map whose names are within `range`.
+    pub fn fields_in<T: DeserializeOwned + Send + 'static>(
+        &self,
+        key: &str,
+        range: NameRange<'_>,
+    ) -> Stream<(String, T)> {
+        let path = self.path(["maps", key]).map(|path| range.apply(path));
+        let reverse = range.reverse;
+        let order = move |fields: BTreeMap<String, T>| {
+            let mut fields = Vec::from_iter(fields);
+            if reverse {
+                fields.reverse();
+            }
+            Ok(fields)
+        };
+        self.pages(path, Scope::of_key(&self.name, key), order)
+    }
+
+    /// Lists up to `limit` members of a sorted set, ordered by score and then by name.
+    ///
+    /// A listing with several pages can miss or repeat a member whose score changes meanwhile.
+    pub fn scores(&self, key: &str, range: ScoreRange, limit: Option<usize>) -> Stream<ScoredMember> {
+        let limit = limit.unwrap_or(usize::MAX);
+        let page_limit = limit.min(PAGE_MEMBERS_MAX).to_string();
+        let path = self
+            .path(["sorted_sets", key])
+            .map(|path| range.apply(path).query("limit", &page_limit));
+        self.pages(path, Scope::of_key(&self.name, key), Ok)
+            .take(limit)
+            .boxed()
+    }
+
+    /// Returns the `count` members with the highest scores, highest first.
+    pub async fn top(&self, key: &str, count: usize) -> Result<Vec<ScoredMember>, ClientError> {
+        let descending = ScoreRange {
+            reverse: true,
+            ..ScoreRange::default()
+        };
+        self.scores(key, descending, Some(count)).try_collect().await
     }
 
     /// Finds the objects under `prefix` that match a query, such as `tag.env=prod size>=1MiB`. The
@@ -191,7 +324,7 @@ impl Namespace {
         let path = self
             .path(["search"])
             .map(|path| path.query("q", query).query("prefix", prefix));
-        self.pages::<Vec<_>>(path, Scope::Search)
+        self.pages(path, Scope::Search, Ok)
     }
 
     /// Streams the change feed, and resumes it in any region after a failure.
@@ -258,16 +391,28 @@ impl Namespace {
             .await
     }
 
-    fn pages<P>(&self, path: Result<RequestPath, ClientError>, scope: Scope) -> Stream<P::Item>
-    where
-        P: DeserializeOwned + IntoIterator<IntoIter: Send, Item: Send> + 'static,
-    {
+    fn listing_path(
+        &self,
+        kind: RecordKind,
+        prefix: &str,
+        range: NameRange<'_>,
+    ) -> Result<RequestPath, ClientError> {
+        Ok(range.apply(self.path([kind.plural()])?.query("prefix", prefix)))
+    }
+
+    /// Follows the cursors of a listing. `convert` turns the contents of each page into items.
+    fn pages<P: DeserializeOwned + 'static, T: Send + 'static>(
+        &self,
+        path: Result<RequestPath, ClientError>,
+        scope: Scope,
+        convert: impl Fn(P) -> serde_json::Result<Vec<T>> + Copy + Send + Sync + 'static,
+    ) -> Stream<T> {
         let path = match path {
             Ok(path) => path,
             Err(error) => return stream::iter([Err(error)]).boxed(),
         };
         let first = Some((self.client.clone(), path, scope, None::<String>));
-        let pages = stream::try_unfold(first, |state| async {
+        let pages = stream::try_unfold(first, move |state| async move {
             let Some((client, path, scope, after)) = state else {
                 return Ok::<_, ClientError>(None);
             };
@@ -276,7 +421,10 @@ impl Namespace {
                 page if page.next.is_some() && page.next == after => {
                     Err(serde_json::Error::custom("the cursor did not advance"))
                 }
-                page => Ok(page),
+                Page { items, next } => Ok(Page {
+                    items: convert(items)?,
+                    next,
+                }),
             };
             let page = client
                 .call(request, &scope, None, &|| format!("list {path}"), parse)
@@ -295,11 +443,11 @@ fn versioned<T: DeserializeOwned>(response: &BufferedResponse) -> serde_json::Re
     })
 }
 
-/// Parses a counter or a flag.
+/// Parses a counter, a flag or a score.
 fn scalar<T: DeserializeOwned>(response: &BufferedResponse) -> serde_json::Result<Versioned<T>> {
     #[derive(Deserialize)]
     struct Scalar<T> {
-        #[serde(alias = "enabled")]
+        #[serde(alias = "enabled", alias = "score")]
         value: T,
     }
     let Versioned {

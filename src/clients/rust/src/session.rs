@@ -14,8 +14,8 @@ const GENERATION_KEYS_MAX: usize = 4096;
 /// The data that a request depends on.
 #[derive(Debug, Clone)]
 pub(crate) enum Scope {
-    /// The records that share a namespace and a hash tag, and therefore a partition.
-    Group(String),
+    /// Groups of records. A group shares a namespace and a hash tag, and therefore a partition.
+    Groups(Vec<String>),
     Listing,
     /// Objects, which the client never writes. Only imported tokens apply.
     Search,
@@ -25,12 +25,19 @@ pub(crate) enum Scope {
 
 impl Scope {
     pub(crate) fn of_key(namespace: &str, key: &str) -> Self {
-        let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
-        let group = tag
-            .map(|(tag, _)| tag)
-            .filter(|tag| !tag.is_empty())
-            .unwrap_or(key);
-        Self::Group(format!("{namespace}/{group}"))
+        Self::of_keys(namespace, [key])
+    }
+
+    pub(crate) fn of_keys<'a>(namespace: &str, keys: impl IntoIterator<Item = &'a str>) -> Self {
+        let group = |key: &str| {
+            let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
+            let group = tag
+                .map(|(tag, _)| tag)
+                .filter(|tag| !tag.is_empty())
+                .unwrap_or(key);
+            format!("{namespace}/{group}")
+        };
+        Self::Groups(keys.into_iter().map(group).collect())
     }
 }
 
@@ -104,8 +111,10 @@ impl Session {
         let issued = self.by_issuer.entry(issuer).or_default();
         let token = token.into();
         issued.all.add(&token);
-        let Scope::Group(group) = scope else { return };
-        issued.current.entry(group.clone()).or_default().add(&token);
+        let Scope::Groups(groups) = scope else { return };
+        for group in groups {
+            issued.current.entry(group.clone()).or_default().add(&token);
+        }
         if issued.current.len() >= GENERATION_KEYS_MAX {
             for token in issued.previous.values().flat_map(Frontier::tokens) {
                 issued.evicted.add(token);
@@ -121,9 +130,11 @@ impl Session {
             // A region has all the data that it has served.
             let is_remote = issuer != region;
             match scope {
-                Scope::Group(group) => {
-                    frontiers.extend(issued.current.get(group));
-                    frontiers.extend(issued.previous.get(group));
+                Scope::Groups(groups) => {
+                    for group in groups {
+                        frontiers.extend(issued.current.get(group));
+                        frontiers.extend(issued.previous.get(group));
+                    }
                     frontiers.extend(is_remote.then_some(&issued.evicted));
                 }
                 Scope::Listing => frontiers.extend(is_remote.then_some(&issued.all)),
@@ -168,6 +179,18 @@ mod tests {
         assert!(session.header(&key("orders:{ann}"), "eu").contains(&token(9)));
         assert!(session.header(&Scope::Listing, "eu").contains(&token(9)));
         assert_eq!(session.header(&key("{bob}:cart"), "eu"), "");
+    }
+
+    #[test]
+    fn read_of_many_keys_depends_only_on_those_keys() {
+        let mut session = Session::default();
+        session.observe(&Scope::of_keys("shop", ["a", "b"]), "us".to_owned(), &token(3));
+        session.observe(&key("other"), "us".to_owned(), &token(9));
+        let header = session.header(&Scope::of_keys("shop", ["c", "b"]), "eu");
+        assert!(
+            header.contains(&token(3)) && !header.contains(&token(9)),
+            "{header}"
+        );
     }
 
     #[test]

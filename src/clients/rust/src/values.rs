@@ -7,8 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::StatusCode;
 use serde::de::{DeserializeOwned, Error as _};
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::ClientError;
 use crate::node::BufferedResponse;
 use crate::node::types::MergeError;
 
@@ -36,6 +37,18 @@ impl Register {
     /// Parses the value as JSON.
     pub fn json<T: DeserializeOwned>(&self) -> serde_json::Result<T> {
         serde_json::from_slice(&self.value)
+    }
+
+    /// Fails if the namespace's merge handler could not merge the siblings.
+    pub(crate) fn check_merge(&self, key: &str) -> Result<(), ClientError> {
+        match self.merge_error.clone() {
+            Some(MergeError { reason, detail }) => Err(ClientError::MergeFailed {
+                key: key.to_owned(),
+                reason,
+                detail,
+            }),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn parse(response: &BufferedResponse) -> serde_json::Result<Self> {
@@ -88,7 +101,7 @@ pub(crate) fn from_base64<'de, D: Deserializer<'de>, T: From<Bytes>>(deserialize
     Ok(Bytes::from(bytes.map_err(D::Error::custom)?).into())
 }
 
-/// The value of a counter, flag or map field.
+/// The value of a counter, flag or map field, or the score of a member.
 #[derive(Debug, Clone)]
 pub struct Versioned<T> {
     pub value: T,
@@ -102,8 +115,29 @@ pub struct Versioned<T> {
 #[non_exhaustive]
 pub struct ListedKey {
     pub key: String,
-    /// Number of bytes of a register, members of a set, or fields of a map.
+    /// Number of bytes of a register, members of a set or sorted set, or fields of a map.
     pub size: u64,
+}
+
+/// The size of a set, map or sorted set.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CollectionSize {
+    /// Number of members or fields, which is 0 if the collection does not exist.
+    pub size: u64,
+    /// Expiration time of the whole collection (RFC 3339).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
+}
+
+/// A member of a sorted set.
+#[derive(Debug, Clone, Deserialize)]
+#[non_exhaustive]
+pub struct ScoredMember {
+    pub member: String,
+    pub score: f64,
+    /// Expiration time (RFC 3339).
+    pub expires_at: Option<String>,
 }
 
 /// An object that matches a search.

@@ -41,7 +41,8 @@ pub struct WatchOptions {
     pub start: Start,
     /// Selects keys by prefix.
     pub prefix: Option<String>,
-    /// Selects `register`, `counter`, `set`, `map`, `flag` or `object`.
+    /// Selects `register`, `counter`, `bounded_counter`, `set`, `map`, `sorted_set`, `flag` or
+    /// `object`.
     pub record_type: Option<String>,
     /// Ends the stream after the changes that exist now.
     pub until_caught_up: bool,
@@ -61,20 +62,21 @@ pub enum Event {
     },
 }
 
-/// The resulting value of one register, counter, flag, set member, map field or object version.
+/// The resulting value of one register, counter, flag, member, map field or object version.
 #[derive(Debug, Clone, Deserialize)]
 #[non_exhaustive]
 pub struct Change {
-    /// `put` or `delete`.
+    /// `put` or `delete`, or `expire` if the TTL of a whole collection changed. In that case,
+    /// `details` has `expires_at` unless the TTL was removed.
     pub op: String,
     #[serde(rename = "type")]
     pub record_type: String,
     pub key: String,
-    /// The set member, map field or object version ID.
+    /// The member, map field or object version ID.
     #[serde(alias = "member", alias = "field", alias = "version_id")]
     pub part: Option<String>,
-    /// A register's text, a counter's total, a flag's state or a field's JSON.
-    #[serde(default)]
+    /// A register's text, a counter's total, a flag's state, a field's JSON or a member's score.
+    #[serde(default, alias = "score")]
     pub value: Value,
     /// Replaces `value` for a binary register.
     #[serde(default, rename = "value_base64", deserialize_with = "from_base64")]

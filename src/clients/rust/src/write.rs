@@ -1,12 +1,14 @@
 //! Write operations and their results.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Number, Value};
 
-use crate::RecordKind;
-use crate::RecordKind::{BoundedCounters, Counters, Flags, Maps, Registers, Sets};
+use crate::RecordKind::{BoundedCounters, Counters, Flags, Maps, Registers, Sets, SortedSets};
+use crate::{ClientError, RecordKind, Target};
 
 /// A write for [`Namespace::write`](crate::Namespace::write) or
 /// [`Namespace::batch`](crate::Namespace::batch). The node rejects options that do not apply to the
@@ -23,7 +25,7 @@ pub struct Write(Value);
 
 impl Write {
     fn new(kind: RecordKind, op: &str, key: &str) -> Self {
-        Self(json!({ "type": kind.singular(), "op": op, "key": key }))
+        Self(Target::new(kind, key).to_json()).with("op", op)
     }
 
     fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
@@ -82,6 +84,31 @@ impl Write {
         Self::new(Maps, "update", key).with("remove", strings(fields))
     }
 
+    /// Adds integers or floats to fields of a map. A missing field counts as 0, and concurrent
+    /// increments are summed. Fails with `conflict` if a field is not a number.
+    pub fn increment_fields(
+        key: &str,
+        amounts: impl IntoIterator<Item = (impl Into<String>, impl Into<Value>)>,
+    ) -> Self {
+        Self::new(Maps, "update", key).with("increment", Value::from_iter(amounts))
+    }
+
+    /// Adds members to a sorted set, or replaces their scores. Scores must be finite.
+    pub fn set_scores(key: &str, scores: impl IntoIterator<Item = (impl Into<String>, f64)>) -> Self {
+        Self::new(SortedSets, "update", key).with("set", Value::from_iter(scores))
+    }
+
+    /// Adds to the scores of members. A missing member counts as 0, and concurrent increments are
+    /// summed.
+    pub fn increment_scores(key: &str, amounts: impl IntoIterator<Item = (impl Into<String>, f64)>) -> Self {
+        Self::new(SortedSets, "update", key).with("increment", Value::from_iter(amounts))
+    }
+
+    /// Removes members from a sorted set. A concurrent update wins.
+    pub fn remove_scores(key: &str, members: impl IntoIterator<Item: Into<String>>) -> Self {
+        Self::new(SortedSets, "update", key).with("remove", strings(members))
+    }
+
     /// Enables or disables a flag. A concurrent enable wins.
     pub fn set_flag(key: &str, enabled: bool) -> Self {
         Self::new(Flags, "put", key).with("enabled", enabled)
@@ -90,6 +117,21 @@ impl Write {
     /// Deletes a whole record, if it exists.
     pub fn delete(kind: RecordKind, key: &str) -> Self {
         Self::new(kind, "delete", key)
+    }
+
+    /// Sets the TTL of a record, member or field without changing its value. The TTL of a whole
+    /// collection also covers parts that are added later. If the target does not exist, nothing
+    /// changes and [`WriteResult::version`] is `None`.
+    pub fn expire(target: Target<'_>, seconds: u64) -> Self {
+        Self::persist(target).ttl_seconds(seconds)
+    }
+
+    /// Removes the TTL of a record, member or field. If the target does not exist, nothing changes
+    /// and [`WriteResult::version`] is `None`.
+    pub fn persist(target: Target<'_>) -> Self {
+        Self(target.to_json())
+            .with("op", "expire")
+            .with("ttl_seconds", Value::Null)
     }
 
     /// Sets the content type of a register. The default is `application/octet-stream`.
@@ -119,6 +161,21 @@ impl Write {
         self.with("context", context)
     }
 
+    /// Rejects NaN and infinite scores and increments, which JSON would represent as `null`.
+    pub(crate) fn check_numbers(&self) -> Result<(), ClientError> {
+        let is_sorted_set = self.0["type"] == SortedSets.singular();
+        let scores = self.0["set"].as_object().filter(|_| is_sorted_set);
+        let increments = self.0["increment"].as_object();
+        let mut numbers = scores.into_iter().chain(increments).flatten();
+        match numbers.find(|(_, number)| !number.is_number()) {
+            Some((name, _)) => Err(ClientError::InvalidNumber {
+                key: self.key().to_owned(),
+                name: name.clone(),
+            }),
+            None => Ok(()),
+        }
+    }
+
     pub(crate) fn key(&self) -> &str {
         self.0["key"].as_str().unwrap_or_default()
     }
@@ -139,6 +196,9 @@ pub struct WriteResult {
     pub etag: Option<String>,
     /// The counter's new value in the region that applied the write.
     pub value: Option<i128>,
+    /// The new values of incremented fields or scores. Integers beyond 64 bits are rounded here,
+    /// but [`Namespace::field`](crate::Namespace::field) can read them as `i128`.
+    pub values: Option<BTreeMap<String, Number>>,
     /// Number of new set members.
     pub added: Option<u64>,
     /// Number of removed members or fields.

@@ -30,7 +30,7 @@ pub struct Conflict {
     #[serde(default = "empty")]
     #[cfg_attr(feature = "openapi", schema(required = true))]
     pub namespace: String,
-    /// `register`, `map` or `object`.
+    /// `register`, `map`, `sorted_set` or `object`.
     #[serde(default = "empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, required = true))]
     pub r#type: ConflictRecordType,
@@ -38,7 +38,8 @@ pub struct Conflict {
     #[serde(default = "empty")]
     #[cfg_attr(feature = "openapi", schema(required = true))]
     pub key: String,
-    /// The field of a map, or the version of an object; null for registers.
+    /// The field of a map, the member of a sorted set, or the version of an object; null for
+    /// registers.
     pub field: Option<String>,
     /// The version that is visible instead.
     #[serde(default = "empty")]
@@ -71,6 +72,7 @@ open_enum! {
     pub enum ConflictRecordType {
         Register = "register",
         Map = "map",
+        SortedSet = "sorted_set",
         Object = "object",
         Upload = "upload",
     }

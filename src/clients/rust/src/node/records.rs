@@ -14,6 +14,7 @@ use super::types::{
     collection,
 };
 use super::{ClientError, NodeClient, Request, RequestPath, absent_as_none};
+use crate::{CollectionSize, Target};
 
 fn with_ttl(path: RequestPath, ttl_seconds: Option<u64>) -> RequestPath {
     let ttl = ttl_seconds.map(|seconds| seconds.to_string());
@@ -110,7 +111,7 @@ impl NodeClient {
         Ok(Some((self.parse(&response.body, &operation)?, expires_at)))
     }
 
-    /// Fetches one page of a set's members or a map's fields.
+    /// Fetches one page of the members or fields of a collection.
     pub async fn parts_page<T: DeserializeOwned>(
         &self,
         action: &str,
@@ -121,6 +122,55 @@ impl NodeClient {
         let operation = record.describe(action, kind);
         let path = query.apply(record.path(kind)?);
         self.send_json(Request::get(path), &operation).await
+    }
+
+    /// Reads up to 1,000 records, members or fields. The response has one of `results` for each.
+    pub async fn read_many<T: DeserializeOwned>(
+        &self,
+        namespace: &str,
+        targets: &[Target<'_>],
+    ) -> Result<T, ClientError> {
+        let path = RequestPath::new("/v1/data").segment(namespace)?.segment("read")?;
+        let request = Request::json(Method::POST, path, &serde_json::json!({ "records": targets }));
+        self.send_json(request, &format!("read records of {namespace}"))
+            .await
+    }
+
+    /// Counts the members or fields of a collection.
+    pub async fn collection_size(
+        &self,
+        kind: RecordKind,
+        record: RecordName<'_>,
+    ) -> Result<CollectionSize, ClientError> {
+        let request = Request::get(record.path(kind)?.query("size", "true"));
+        self.send_json(request, &record.describe("get the size of", kind))
+            .await
+    }
+
+    /// Sets the TTL of a record, member or field, or removes it if `ttl_seconds` is `None`. Returns
+    /// `None` if the target does not exist.
+    pub async fn change_ttl(
+        &self,
+        namespace: &str,
+        target: Target<'_>,
+        ttl_seconds: Option<u64>,
+    ) -> Result<Option<Receipt>, ClientError> {
+        let record = RecordName {
+            namespace,
+            key: target.key,
+        };
+        let operation = || record.describe("change the TTL of", target.kind);
+        let mut path = record.path(target.kind)?;
+        if let Some(part) = target.part {
+            path = path.segment(part)?;
+        }
+        let request = Request::json(
+            Method::PATCH,
+            path,
+            &serde_json::json!({ "ttl_seconds": ttl_seconds }),
+        );
+        let response = absent_as_none(self.send(request, &operation).await)?;
+        Ok(response.as_ref().map(Receipt::from))
     }
 
     /// Posts a JSON update to a record and returns the parsed response. The written values expire

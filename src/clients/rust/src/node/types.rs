@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{BufferedResponse, ClientError, RequestPath, escape};
+use crate::{NameRange, ScoreRange};
 
 /// The types of records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +23,9 @@ pub enum RecordKind {
     /// Maps with JSON values.
     #[cfg_attr(feature = "clap", value(name = "map", alias = "maps"))]
     Maps,
+    /// Strings that are ordered by a score.
+    #[cfg_attr(feature = "clap", value(name = "sorted-set", aliases = ["sorted-sets", "sorted_set"]))]
+    SortedSets,
     /// Boolean flags.
     #[cfg_attr(feature = "clap", value(name = "flag", alias = "flags"))]
     Flags,
@@ -38,12 +42,24 @@ impl RecordKind {
             Self::Counters => "counters",
             Self::Sets => "sets",
             Self::Maps => "maps",
+            Self::SortedSets => "sorted_sets",
             Self::Flags => "flags",
             Self::BoundedCounters => "bounded_counters",
         }
     }
 
-    pub(crate) fn singular(self) -> &'static str {
+    /// Returns whether records of this type consist of members or fields.
+    pub fn is_collection(self) -> bool {
+        matches!(self, Self::Sets | Self::Maps | Self::SortedSets)
+    }
+
+    /// Returns the name for a part of a collection: `field` for a map, and otherwise `member`.
+    pub fn part_name(self) -> &'static str {
+        if self == Self::Maps { "field" } else { "member" }
+    }
+
+    /// Returns the name used in JSON bodies.
+    pub fn singular(self) -> &'static str {
         self.plural().trim_end_matches('s')
     }
 }
@@ -154,20 +170,28 @@ pub struct MergeError {
 }
 
 /// Filter and pagination parameters of a listing.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct PageQuery<'a> {
     /// Only return names with this prefix.
     pub prefix: Option<&'a str>,
-    /// Only return names that sort after this one.
+    /// Continue after this name or cursor, in the direction of the listing.
     pub after: Option<&'a str>,
     /// Maximum number of results.
     pub limit: usize,
+    /// Bounds and direction for keys, set members and map fields.
+    pub names: NameRange<'a>,
+    /// Bounds and direction for the members of a sorted set.
+    pub scores: ScoreRange,
+    /// Include the value of each key. Not available for collections.
+    pub values: bool,
 }
 
 impl PageQuery<'_> {
     /// Appends the parameters to `path`.
     pub fn apply(&self, path: RequestPath) -> RequestPath {
+        let path = self.scores.apply(self.names.apply(path));
         path.query_optional("prefix", self.prefix)
+            .query_flag("values", self.values)
             .query_optional("after", self.after)
             .query("limit", &self.limit.to_string())
     }

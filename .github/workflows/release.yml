@@ -34,6 +34,8 @@ jobs:
       - run: rustup default "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
       - run: cargo publish --locked --package atoll-client --dry-run
       - run: scripts/release/python-client dist/python
+      - run: command -v tsc || { sudo apt-get update && sudo apt-get install --yes node-typescript; }
+      - run: scripts/release/typescript-client dist/typescript
       - uses: actions/upload-artifact@v4
         with:
           name: clients
@@ -190,6 +192,7 @@ jobs:
           GH_REPO: ${{ github.repository }}
         run: |
           cat packages-*/SHA256SUMS >SHA256SUMS
+          (cd clients/typescript && sha256sum -- *.tgz) >>SHA256SUMS
           options=(--verify-tag --title "Atoll ${GITHUB_REF_NAME#v}" --notes-file clients/notes.md)
           if [[ $GITHUB_REF_NAME == *-* ]]; then options+=(--prerelease); fi
-          gh release create "$GITHUB_REF_NAME" "${options[@]}" packages-*/atoll* SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" "${options[@]}" packages-*/atoll* clients/typescript/*.tgz SHA256SUMS

@@ -3,8 +3,8 @@
 //! Only the node that the client contacted applies these rules, so proxied and relayed requests do
 //! not depend on the configuration of other nodes.
 //!
-//! Responses never allow credentials, and preflights never approve `Atoll-Csrf`. A page from another
-//! origin therefore cannot use the console's cookies, and must send its own access key.
+//! Responses never allow credentials, and preflights never approve `Atoll-Csrf`. A page from
+//! another origin therefore cannot use the console's cookies, and must send its own access key.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use crate::endpoints::Verb;
 use crate::problem::{Code, Problem};
 
-/// Request headers that a page may send, in addition to those that start with `Atoll-`.
+/// Request headers that a page may send, in addition to the `Atoll-*` headers.
 const REQUEST_HEADERS: [&str; 13] = [
     "accept",
     "authorization",
@@ -54,8 +54,8 @@ pub(crate) struct Cors {
 impl Cors {
     /// Checks the request's origin. Returns `None` if CORS is disabled or does not cover the path.
     ///
-    /// Removes an allowed `Origin` header, so that the cross-site check for anonymous clients accepts
-    /// the request on every node.
+    /// Removes an allowed `Origin` header, so that the cross-site check for anonymous clients
+    /// accepts the request on every node.
     pub(crate) fn check(origins: &[String], request: &mut Request) -> Option<Self> {
         let path = request.uri().path();
         // Client libraries probe `/health/region` to select a region.
@@ -76,7 +76,8 @@ impl Cors {
         Some(Self { origin })
     }
 
-    /// Responds to a preflight request, which has no credentials. Returns `None` for other requests.
+    /// Responds to a preflight request, which has no credentials. Returns `None` for other
+    /// requests.
     ///
     /// # Errors
     /// 403 if the origin is not allowed.
@@ -118,8 +119,9 @@ impl Cors {
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
             HeaderValue::from_static("*"),
         );
-        // A browser's cache keeps the headers that a 304 omits, such as the expiry of a removed TTL. A page
-        // could bypass the cache itself, but Chromium would then repeat the preflight for every request.
+        // A browser's cache keeps the headers that a 304 omits, such as the expiry of a removed
+        // TTL. A page could bypass the cache itself, but Chromium would then repeat the preflight
+        // for every request.
         headers.insert(
             header::CACHE_CONTROL,
             HeaderValue::from_static("no-store, no-transform"),

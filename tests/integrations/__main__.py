@@ -9,12 +9,15 @@ from cases import backups
 from cases import certificates
 from cases import console
 from cases import encryption
+from cases import framework_suites
 from cases import migration
 from cases import placement
 from cases import proxies
 from cases import s3_suites
 from cases import storage
+from cases import typescript
 from cases.access_logs import access_logs
+from cases.adapters import adapters
 from cases.clients import clients
 from cases.console_objects import console_objects
 from cases.dns_routing import dns
@@ -33,7 +36,7 @@ from cases.s3_events import s3_events
 from cases.search import search
 from cases.placement_operations import placement_operations
 from cases.secondaries import secondaries
-from cases.shop import shop
+from cases.shop import shop, shop_sessions
 from cases.soak import soak
 from cases.sse import sse
 from cases.sso import sso
@@ -70,6 +73,11 @@ CASES = {
     "sso": sso,
     "sse": sse,
     "clients": clients,
+    "clients-node": typescript.node,
+    "clients-browser": typescript.browser,
+    "adapters": adapters,
+    "django-suite": framework_suites.django_suite,
+    "limits-suite": framework_suites.limits_suite,
     "s3-defaults": s3_defaults,
     "s3-events": s3_events,
     "s3fs-suite": s3_suites.s3fs_suite,
@@ -92,6 +100,7 @@ CASES = {
     "tickets": tickets,
     "upgrade": upgrade,
     "shop": shop,
+    "shop-sessions": shop_sessions,
     "soak": soak,
     "object-lock": object_lock,
     "locked-backups": locked_backups,

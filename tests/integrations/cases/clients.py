@@ -1,4 +1,4 @@
-"""Scenarios that the Rust client and both Python clients must pass, and their documentation tests.
+"""Scenarios that the Rust, Python and TypeScript clients must pass, and their documentation tests.
 
 `CLIENT_LIBRARIES` and `CLIENT_SCENARIOS` select a subset, as comma-separated names.
 """
@@ -621,6 +621,7 @@ def clients(sandbox):
         "rust": partial(ProcessDriver, [examples / "scenario_driver"]),
         "python": partial(PythonDriver, atoll_client.Client),
         "asyncio": partial(PythonDriver, atoll_client.AsyncClient),
+        "typescript": partial(ProcessDriver, ["node", SOURCES / "typescript/test/driver.js"]),
     }
     drivers = selected("CLIENT_LIBRARIES", drivers)
     scenarios = selected("CLIENT_SCENARIOS", {function.__name__: function for function in SCENARIOS})

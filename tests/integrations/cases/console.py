@@ -163,6 +163,67 @@ def demo(sandbox):
     return "uploaded a file, partitioned and healed a region, and restored the losing version"
 
 
+def check_sorted_sets(console, node):
+    east, west, _ = map(console.region, REGIONS)
+    ann = west.locator("li[data-key=ann]")
+    scores = {f"player {number}": number for number in range(100)}
+    request(node, "POST", "/v1/data/shop/sorted_sets/best", {"set": scores}).close()
+    console.open("records", namespace="shop", tab="sorted_sets")
+    console.shows(re.compile(r"best\s*100"))
+    console.click("best", "link")
+    console.submit("Add member", west, member="ann", score="1e3")
+    console.submit("Increment", ann, amount="2.5")
+    console.shows("ann1002.5 · rank 1", east)
+    console.shows("101 members", east)
+    console.audit("sorted-set")
+    console.click("Next page", "link", east)
+    console.shows("player 00 · rank 101", east)
+    console.page.get_by_label("Order").select_option("ascending")
+    console.shows("player 00 · rank 1player 1", east)
+    console.open("records", namespace="shop", tab="sorted_sets", key="best")
+    console.submit("Edit", ann, score="98.5")
+    console.shows("ann98.5 · rank 2", east)
+    console.submit("Remove", ann, confirmation="ann")
+    console.shows("100 members", east)
+    console.submit("Delete", west, confirmation="best")
+    console.shows("No members in this region", east)
+
+    request(node, "POST", "/v1/cluster/links/eu-west/pause").close()
+    request(node, "POST", "/v1/cluster/links/ap-south/pause").close()
+    for region, score in (east, "111"), (west, "222"):
+        console.submit("Add member", region, member="ann", score=score)
+    request(node, "POST", "/v1/cluster/links/eu-west/resume").close()
+    request(node, "POST", "/v1/cluster/links/ap-south/resume").close()
+    console.shows("ann222", east)
+    console.open("conflicts")
+    expect(console.page.locator(".good pre")).to_have_text("222")
+    expect(console.page.locator(".bad pre")).to_have_text("111")
+    console.click("Restore losing version")
+    console.click("best", "link")
+    console.shows("ann111", west)
+
+
+def check_ttls(console, node):
+    east, west, _ = map(console.region, REGIONS)
+    for tab, method, body in (
+        ("registers", "PUT", "value"),
+        ("counters", "POST", {"add": 1}),
+        ("flags", "PUT", {"enabled": True}),
+        ("sets", "POST", {"add": ["a"]}),
+        ("sorted_sets", "POST", {"set": {"a": 1}}),
+        ("maps", "POST", {"set": {"a": 1, "b": 2}}),
+    ):
+        request(node, method, f"/v1/data/shop/{tab}/brief", body).close()
+        console.open("records", namespace="shop", tab=tab, key="brief")
+        console.submit("Change TTL", east, ttl_seconds="3600")
+        console.shows("Expires", west)
+        console.submit("Change TTL", west, ttl_seconds="")
+        expect(east).not_to_contain_text("Expires")
+    console.submit("Increment", east.locator("li[data-key=b]"), amount="40")
+    console.submit("TTL", east.locator("li[data-key=a]"), ttl_seconds="1")
+    console.shows("1 fieldb42", west)
+
+
 @case
 def pages(sandbox):
     tables = table("backup", name="main", target=sandbox.directory / "backup", region=REGIONS[0])
@@ -178,6 +239,8 @@ def pages(sandbox):
         console.submit(button, console.region("eu-west"), **values)
         console.shows(expected, console.region("us-east"))
     console.audit("map")
+    check_sorted_sets(console, node)
+    check_ttls(console, node)
     console.open("records", namespace="shop", tab="bounded_counters", key="tickets")
     console.submit("Create", console.region("eu-west"), value="9000", floor="-3")
     console.shows("Rights in ap-south", console.region("us-east"))

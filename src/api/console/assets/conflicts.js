@@ -107,7 +107,10 @@ async function currentValue({ namespace, type, key, field }, target) {
   if (!newest) return { text: DELETED };
   const text = describeData(newest.data);
   const isScore = type === "sorted_set";
-  return { text: isScore ? JSON.stringify(parseExactly(text).score) : text, version: newest.version };
+  return {
+    text: isScore ? JSON.stringify(parseExactly(text).score) : text,
+    version: newest.version,
+  };
 }
 
 const describeObject = (type, size) => `Type: ${type ?? "unknown"}\nSize: ${bytes(size)}`;

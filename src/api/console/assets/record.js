@@ -228,7 +228,10 @@ async function register(record) {
   ];
 }
 
-/** Returns the headers that keep a dialog from adding twice if it is submitted again after a timeout. */
+/**
+ * Returns the headers that keep a dialog from adding twice if it is submitted again after a
+ * timeout.
+ */
 const idempotent = () => ({
   "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
 });
@@ -307,7 +310,9 @@ async function flag({ url, target, deletion }) {
   ];
 }
 
-/** Reads one page of a set, map or sorted set, with the size and the expiry of the whole collection. */
+/**
+ * Reads one page of a set, map or sorted set, with the size and the expiry of the whole collection.
+ */
 async function readParts({ url, target, after }, reverse) {
   const options = { target, headers: LOCAL };
   const [response, { size }] = await Promise.all([

@@ -204,7 +204,8 @@ def use_boto3(_admin, writer, source):
 
 
 def use_django(_admin, writer, _source):
-    settings.configure()
+    if not settings.configured:
+        settings.configure()
     storage = S3Storage(bucket_name="app", endpoint_url=writer.url, access_key=writer.id, secret_key=writer.secret)
     name = storage.save(f"django/{KEY}", ContentFile(b"hello"))
     check(fetch(200, storage.url(name)).content == storage.open(name).read() == b"hello", "wrong content")

@@ -7,13 +7,11 @@ import secrets
 import subprocess
 import sys
 from pathlib import Path
-from xml.etree import ElementTree
 
 from cases.s3_defaults import Account, create_key, require_keys
 from cluster import Failed, Skipped, command
 from harness import case, check
-
-CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "atoll"
+from suites import CACHE, check_report, unpack_source
 
 # Tests that must fail, with the reason.
 S3FS_EXCEPTIONS = {
@@ -81,23 +79,12 @@ def run(sandbox, account, source, *arguments):
 
 def run_pytest(sandbox, package, exceptions, *arguments):
     """Runs tests from the source distribution of an installed package."""
-    version = importlib.metadata.version(package)
-    archive = CACHE / f"{package}-{version}.tar.gz"
-    if not archive.exists():
-        download = ("download", "--no-deps", "--no-binary", package, "--dest", CACHE)
-        command(sys.executable, "-m", "pip", *download, f"{package}=={version}")
-    command("tar", "--extract", "--file", archive, "--directory", sandbox.directory)
+    source = unpack_source(sandbox, package)
     report = sandbox.directory / "report.xml"
     pytest = ("-m", "pytest", "--timeout=600", "--tb=short", "-rs", f"--junitxml={report}", *arguments)
-    status, output = run(sandbox, start(sandbox), sandbox.directory / f"{package}-{version}", *pytest)
+    status, output = run(sandbox, start(sandbox), source, *pytest)
     check(status in (0, 1), f"pytest did not finish:\n{output[-2000:]}")
-    tests = list(ElementTree.parse(report).iter("testcase"))
-    failed = [test.get("name") for test in tests if test.findall("failure") or test.findall("error")]
-    skipped = sum(bool(test.findall("skipped")) for test in tests)
-    check(not (names := set(failed) - set(exceptions)), f"unexpected failures: {sorted(names)}")
-    check(not (names := set(exceptions) - set(failed)), f"obsolete exceptions: {sorted(names)}")
-    passed = len(tests) - len(failed) - skipped
-    return f"{passed} passed, {len(failed)} listed exceptions, {skipped} skipped by the suite"
+    return check_report(report, exceptions)
 
 
 @case

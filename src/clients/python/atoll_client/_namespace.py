@@ -36,7 +36,7 @@ from ._write import Write
 
 T = TypeVar("T")
 
-# Largest page that a node returns.
+# Default size of a page.
 PAGE_ITEMS_MAX = 1000
 
 
@@ -123,7 +123,10 @@ class AsyncNamespace:
 
         def parse(response: httpx.Response) -> list[Entry | None]:
             results = zip(records, response.json()["results"], strict=True)
-            return [_entry(read.record_type, read.key, found) if found["found"] else None for read, found in results]
+            return [
+                _entry(read.record_type, read.key, found) if found["found"] else None
+                for read, found in results
+            ]
 
         scopes = list({scope_of(self._name, read.key) for read in records})
         body = {"records": [address(*read) for read in records]}

@@ -1,0 +1,1 @@
+"""Cache and session backends for Django. See `docs/guides/python-frameworks.md`."""

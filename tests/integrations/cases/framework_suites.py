@@ -1,0 +1,56 @@
+"""Runs the unmodified backend tests of Django and `limits` with the adapters of the Python client."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from cluster import REGIONS
+from harness import case, check
+from suites import check_report, unpack_source
+
+SUPPORT = Path(__file__).resolve().parents[1] / "support"
+
+# Tests that must fail, with the reason. docs/guides/python-frameworks.md repeats these lists.
+DJANGO_EXCEPTIONS = dict.fromkeys(
+    ("test_cull", "test_zero_cull"), "MAX_ENTRIES is ignored, as in the Redis and Memcached backends"
+)
+LIMITS_EXCEPTIONS = {}
+
+# The tests that apply to every storage. The other tests cover specific built-in storages.
+LIMITS_TESTS = (
+    "tests/test_storage.py::TestConcreteStorages",
+    "tests/test_strategy.py",
+    "tests/aio/test_storage.py::TestConcreteStorages",
+    "tests/aio/test_strategy.py",
+    "tests/integration/test_concurrency.py",
+)
+
+
+def run_pytest(sandbox, source, exceptions, *arguments):
+    cluster = sandbox.cluster("suite", regions=REGIONS)
+    environment = os.environ | {
+        "PYTHONPATH": f"{SUPPORT}:{Path('src/clients/python').resolve()}",
+        "SUITE_ENDPOINTS": ",".join(node.url for node in cluster.nodes),
+    }
+    report, log = sandbox.directory / "report.xml", sandbox.directory / "suite.log"
+    pytest = ("-m", "pytest", "--timeout=600", "--tb=short", "-p", "no:cacheprovider", f"--junitxml={report}")
+    with open(log, "w") as output:
+        options = {"cwd": source, "env": environment, "stdout": output, "stderr": subprocess.STDOUT}
+        status = sandbox.spawn(sys.executable, *pytest, *arguments, **options).wait()
+    check(status in (0, 1), f"pytest did not finish:\n{log.read_text()[-2000:]}")
+    return check_report(report, exceptions)
+
+
+@case
+def django_suite(sandbox):
+    source = unpack_source(sandbox, "django") / "tests"
+    return run_pytest(sandbox, source, DJANGO_EXCEPTIONS, SUPPORT / "django_suite.py")
+
+
+@case
+def limits_suite(sandbox):
+    source = unpack_source(sandbox, "limits")
+    # The suite's own options and fixtures start Redis, Memcached and MongoDB in Docker.
+    options = ("--noconftest", "-o", "addopts=", "-p", "limits_suite")
+    return run_pytest(sandbox, source, LIMITS_EXCEPTIONS, *options, *LIMITS_TESTS)

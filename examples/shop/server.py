@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import httpx
 from atoll_client import AtollError
 from botocore.exceptions import BotoCoreError, ClientError
 
-from store import Store
+from store import SignedOut, Store
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -37,6 +38,16 @@ def set_links(region, action):
 
 
 class Handler(BaseHTTPRequestHandler):
+    # The value for the session cookie, if the response must change it.
+    new_token = None
+
+    def token(self):
+        found = re.search(r"\bshop_session=([\w-]*)", self.headers.get("Cookie", ""))
+        return found[1] if found else ""
+
+    def shopper(self, region):
+        return stores[region].authenticate(self.token())
+
     def route(self):
         match self.command, *self.path.partition("?")[0].split("/")[1:]:
             case "GET", "":
@@ -45,14 +56,24 @@ class Handler(BaseHTTPRequestHandler):
                 return self.send_json(200, {region: store.endpoint for region, store in stores.items()})
             case "GET", region, "images", sku:
                 return self.send(200, stores[region].image(sku), "image/svg+xml")
-            case "GET", region, "shoppers", shopper:
+            case "GET", region, "view":
+                shopper = None
+                with contextlib.suppress(SignedOut):
+                    shopper = self.shopper(region)
                 return self.send_json(200, stores[region].view(shopper) | {"links": links(region)})
-            case "POST", region, "shoppers", shopper, "add", sku:
-                stores[region].add(shopper, sku)
-            case "POST", region, "shoppers", shopper, "remove", item:
-                stores[region].remove(shopper, item)
-            case "POST", region, "shoppers", shopper, "checkout", order_id:
-                stores[region].checkout(shopper, order_id, region)
+            case "POST", region, "sign-in", shopper:
+                if not re.fullmatch("[a-z0-9]{1,32}", shopper):
+                    raise ValueError("A name has 1 to 32 lowercase letters or digits.")
+                self.new_token = stores[region].sign_in(shopper)
+            case "POST", region, "sign-out":
+                stores[region].sign_out(self.token())
+                self.new_token = ""
+            case "POST", region, "add", sku:
+                stores[region].add(self.shopper(region), sku)
+            case "POST", region, "remove", item:
+                stores[region].remove(self.shopper(region), item)
+            case "POST", region, "checkout", order_id:
+                stores[region].checkout(self.shopper(region), order_id, region)
             case "POST", region, "links", "pause" | "resume" as action:
                 set_links(region, action)
             case _:
@@ -62,6 +83,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         try:
             self.route()
+        except SignedOut:
+            self.send_json(401, {"error": "Sign in first."})
         except KeyError:
             self.send_json(404, {"error": "Not found."})
         except ValueError as error:
@@ -81,6 +104,8 @@ class Handler(BaseHTTPRequestHandler):
         with contextlib.suppress(ConnectionError):
             self.send_response(status)
             self.send_header("Content-Type", content_type)
+            if self.new_token is not None:
+                self.send_header("Set-Cookie", f"shop_session={self.new_token}; Path=/; HttpOnly; SameSite=Lax")
             self.end_headers()
             self.wfile.write(body)
 
@@ -111,10 +136,11 @@ def main():
     parser.add_argument("--config", type=Path, default=ROOT / "regions.toml", help="cluster configuration")
     parser.add_argument("--data", type=Path, default=ROOT / ".atoll", help="data directory of the cluster")
     parser.add_argument("--atoll", help="binary to run (default: build it with scripts/dev)")
+    parser.add_argument("--session-seconds", type=int, default=1800, help="idle timeout (default: 1800)")
     options = parser.parse_args()
     for region in tomllib.loads(options.config.read_text())["region"]:
         node = region["node"][0]
-        stores[region["id"]] = Store(f"http://{node['http']}", f"http://{node['s3']}")
+        stores[region["id"]] = Store(f"http://{node['http']}", f"http://{node['s3']}", options.session_seconds)
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as cleanup:

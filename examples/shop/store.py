@@ -1,5 +1,6 @@
 """The shop's data model. Each storefront connects only to its own region."""
 
+import hashlib
 import secrets
 import time
 from collections import Counter
@@ -7,10 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import boto3
-from atoll_client import Client, PreconditionFailed, Rejected, Write
+from atoll_client import Client, PreconditionFailed, Read, Rejected, Write
 
 NAMESPACE, BUCKET = "island-shop", "island-shop-images"
 INITIAL_STOCK = 20
+BEST_SELLER_COUNT = 3
 STOCK_ERRORS = {
     "sold_out": "There is not enough stock for this order.",
     "rights_unavailable": "The remaining stock is in a region that is unreachable. Try again later.",
@@ -22,11 +24,16 @@ PRODUCTS = {
 }
 
 
+class SignedOut(Exception):
+    """The session does not exist or has expired."""
+
+
 class Store:
     """The storefront of one region."""
 
-    def __init__(self, endpoint, s3_endpoint):
+    def __init__(self, endpoint, s3_endpoint, session_seconds):
         self.endpoint = endpoint
+        self.session_seconds = session_seconds
         self.client = Client(endpoint, timeout=8)
         self.records = self.client.namespace(NAMESPACE)
         self.s3 = boto3.client(
@@ -53,15 +60,47 @@ class Store:
     def image(self, sku):
         return self.s3.get_object(Bucket=BUCKET, Key=sku)["Body"].read()
 
+    def sessions(self, consistency):
+        # Without earlier session tokens, a request never waits for a region that has been lost.
+        return self.client.with_session().with_consistency(consistency).namespace(NAMESPACE)
+
+    def sign_in(self, shopper):
+        """Returns the token of a new session, once a majority of the regions has stored the session."""
+        token = secrets.token_urlsafe()
+        self.sessions("global_quorum").write(Write.put(session_key(token), shopper).ttl_seconds(self.session_seconds))
+        return token
+
+    def sign_out(self, token):
+        self.sessions("global_quorum").write(Write.delete("register", session_key(token)))
+
+    def authenticate(self, token):
+        """Returns the shopper of a session, and extends the session."""
+        if not token:
+            raise SignedOut
+        key = session_key(token)
+        (session,) = self.sessions("local_quorum").read_many([Read("register", key)])
+        if session is None:
+            # A new session may not have reached this region yet.
+            (session,) = self.sessions("global_quorum").read_many([Read("register", key)])
+        if session is None:
+            raise SignedOut
+        # Most requests skip the write. Unlike a put, an extension cannot undo a concurrent sign-out.
+        if session.expires_at.timestamp() - time.time() < 0.9 * self.session_seconds:
+            self.sessions("local_quorum").write(Write.expire("register", key, self.session_seconds))
+        return session.value.decode()
+
     def view(self, shopper):
+        """Returns the contents of the storefront. `shopper` is None for a visitor who has not signed in."""
         products = dict(self.records.fields("products"))
-        for sku, product in products.items():
-            stock = self.records.bounded_counter(stock_key(sku))
+        stocks = self.records.read_many(Read("bounded_counter", stock_key(sku)) for sku in products)
+        for product, stock in zip(products.values(), stocks):
             product["stock"] = 0 if stock is None else stock.value
         return {
+            "shopper": shopper,
             "products": products,
-            "cart": dict(self.records.fields(cart_key(shopper))),
-            "orders": dict(self.records.fields(orders_key(shopper))),
+            "best_sellers": list(self.records.scores(SALES_KEY, reverse=True, limit=BEST_SELLER_COUNT)),
+            "cart": dict(self.records.fields(cart_key(shopper))) if shopper else {},
+            "orders": dict(self.records.fields(orders_key(shopper))) if shopper else {},
         }
 
     def add(self, shopper, sku):
@@ -86,6 +125,7 @@ class Store:
             Write.set_fields(orders_key(shopper), {order_id: order}).if_absent(),
             Write.remove_fields(cart_key(shopper), cart),
             *(Write.add_bounded(stock_key(sku), -count) for sku, count in items.items()),
+            Write.increment_scores(SALES_KEY, items),
         ]
         try:
             with suppress(PreconditionFailed):
@@ -96,7 +136,15 @@ class Store:
             raise
 
 
+def session_key(token):
+    # The hash keeps tokens out of listings and logs.
+    return f"session:{hashlib.sha256(token.encode()).hexdigest()}"
+
+
 # These keys share a hash tag, which allows one batch to change all of them.
+SALES_KEY = "{shop}:sales"
+
+
 def stock_key(sku):
     return f"{{shop}}:stock:{sku}"
 

@@ -454,8 +454,18 @@ impl Store for SimDisk {
         self.memory.scan(family, from, to, visit)
     }
 
-    fn last(&self, family: Family, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, StoreError> {
-        self.memory.last(family, from, to)
+    fn scan_reverse(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), StoreError> {
+        self.memory.scan_reverse(family, from, to, visit)
+    }
+
+    fn get_each(&self, family: Family, keys: &[Vec<u8>], visit: Visit<'_>) -> Result<(), StoreError> {
+        self.memory.get_each(family, keys, visit)
     }
 
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {

@@ -207,6 +207,7 @@ pub(crate) fn check_policies(
         Handler::Read(..)
         | Handler::Write(..)
         | Handler::Batch
+        | Handler::ReadMany
         | Handler::Namespaces(..)
         | Handler::Feeds(..)
         | Handler::Auth(..)

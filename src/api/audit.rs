@@ -429,7 +429,7 @@ impl<'a> AuditTrail<'a> {
         };
         let required = AuditedAccess {
             role,
-            writes: route.endpoint.verb.writes(),
+            writes: route.endpoint.writes(),
         };
         let call = || describe_call(security, route, parts, self.trace);
         let mut audited = AuditedRequest::new(security, parts, &self.identity, required, reason, call)?;

@@ -27,10 +27,18 @@ pub enum Verb {
     Put,
     Post,
     Delete,
+    Patch,
 }
 
 impl Verb {
-    pub const ALL: [Self; 5] = [Self::Get, Self::Head, Self::Put, Self::Post, Self::Delete];
+    pub const ALL: [Self; 6] = [
+        Self::Get,
+        Self::Head,
+        Self::Put,
+        Self::Post,
+        Self::Delete,
+        Self::Patch,
+    ];
 
     /// Converts an HTTP method, or returns `None` if no endpoint supports it.
     pub(crate) fn from_method(method: &Method) -> Option<Self> {
@@ -40,6 +48,7 @@ impl Verb {
             Method::PUT => Some(Self::Put),
             Method::POST => Some(Self::Post),
             Method::DELETE => Some(Self::Delete),
+            Method::PATCH => Some(Self::Patch),
             _ => None,
         }
     }
@@ -56,6 +65,7 @@ impl Verb {
             Self::Put => "PUT",
             Self::Post => "POST",
             Self::Delete => "DELETE",
+            Self::Patch => "PATCH",
         }
     }
 }
@@ -74,6 +84,8 @@ pub enum Handler {
     Write(RecordType, Option<&'static str>, BuildOperation),
     /// A batch of writes.
     Batch,
+    /// A read of several records, which are named in the body.
+    ReadMany,
     /// A namespace request, with its audit action name. Subject to load shedding, like record
     /// requests. Low-priority requests (`Atoll-Priority`) are shed first.
     Namespaces(&'static str, HandlerFn<DataApi>),
@@ -191,14 +203,42 @@ const LIMIT: Parameter = Parameter::Number(
     "Maximum number of items to return. Defaults to 1000 and is capped at 10000",
 );
 
-/// Pagination parameters for listing set members or map fields.
-pub(crate) const PAGE: &[Parameter] = &[AFTER, LIMIT];
+const START: Parameter = Parameter::Text("start", "Returns only names that are not less than this name");
+const END: Parameter = Parameter::Text("end", "Returns only names that are less than this name");
+const REVERSE: Parameter = Parameter::Choice("reverse", "Lists in descending order", BOOLEANS);
+const SIZE: Parameter = Parameter::Choice(
+    "size",
+    "Returns only `size`, the number of members or fields, and `expires_at`. Allows no other parameter",
+    BOOLEANS,
+);
+const BOOLEANS: &[&str] = &["true", "false"];
+
+/// Parameters for reading the members of a set or the fields of a map.
+pub(crate) const PAGE: &[Parameter] = &[AFTER, LIMIT, START, END, REVERSE, SIZE];
+
+/// Parameters for reading the members of a sorted set.
+pub(crate) const SCORES: &[Parameter] = &[
+    AFTER,
+    LIMIT,
+    Parameter::Text("min", "Returns only members whose score is at least this number"),
+    Parameter::Text("max", "Returns only members whose score is at most this number"),
+    REVERSE,
+    SIZE,
+];
 
 /// Filter and pagination parameters for listing keys.
 pub const KEYS: &[Parameter] = &[
     Parameter::Text("prefix", "Returns only keys with this prefix"),
     AFTER,
     LIMIT,
+    START,
+    END,
+    REVERSE,
+    Parameter::Choice(
+        "values",
+        "Includes the values. Not for sets, maps and sorted sets",
+        BOOLEANS,
+    ),
 ];
 
 /// An entry in the endpoint table.
@@ -304,6 +344,11 @@ impl Endpoint {
         self
     }
 
+    /// Returns whether the endpoint can modify state.
+    pub fn writes(&self) -> bool {
+        self.verb.writes() && !matches!(self.handler, Handler::ReadMany)
+    }
+
     /// Returns whether the endpoint serves `verb`. GET endpoints also serve HEAD.
     pub(crate) fn accepts(&self, verb: Verb) -> bool {
         self.verb == verb || (self.verb, verb) == (Verb::Get, Verb::Head)
@@ -315,7 +360,7 @@ impl Endpoint {
     /// the result with the route table in docs/reference/permissions.md.
     pub(crate) fn required_role(&self) -> Option<(Role, Resource<'static>)> {
         match self.handler {
-            Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),
+            Handler::Read(..) | Handler::ReadMany => Some((Role::Reader, Resource::Tenant)),
             Handler::Write(_, Some(RECLAIM), _) => Some((Role::Admin, Resource::Tenant)),
             Handler::Write(..) | Handler::Batch => Some((Role::Writer, Resource::Tenant)),
             Handler::Namespaces(..) if self.verb.writes() => Some((Role::Admin, Resource::Tenant)),
@@ -343,10 +388,12 @@ impl Endpoint {
             Handler::Read(record_type, _) if self.param_count == 1 => (record_type, "list"),
             Handler::Read(record_type, _) => (record_type, "get"),
             // Writes to a single member or field have no batch operation name.
+            Handler::Write(record_type, None, _) if self.verb == Verb::Patch => (record_type, "expire"),
             Handler::Write(record_type, None, _) if self.verb == Verb::Delete => (record_type, "delete"),
             Handler::Write(record_type, None, _) => (record_type, "put"),
             Handler::Write(record_type, Some(name), _) => (record_type, name),
             Handler::Batch => return "batch".to_owned(),
+            Handler::ReadMany => return "read".to_owned(),
             Handler::Namespaces(name, _)
             | Handler::Feeds(name, _)
             | Handler::Operators(name, _)

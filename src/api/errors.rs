@@ -80,6 +80,8 @@ pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
         }
         WriteRejection::ReadLimitExceeded => Problem::new(Code::TooLarge, rejection.to_string())
             .with("limit_bytes", limits::TRANSACTION_READ_BYTES_MAX.into()),
+        WriteRejection::RepeatLimitExceeded => Problem::new(Code::TooLarge, rejection.to_string())
+            .with("limit_bytes", limits::TRANSACTION_REPEATED_BYTES_MAX.into()),
         WriteRejection::Bounded(BoundedRejection::Absent) => Problem::not_found(rejection.to_string()),
         WriteRejection::Bounded(BoundedRejection::SoldOut) => {
             Problem::new(Code::SoldOut, rejection.to_string())
@@ -97,6 +99,9 @@ pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
         | WriteRejection::CounterOverflow(_)
         | WriteRejection::TooManySiblings { .. }
         | WriteRejection::Locked(_)
+        | WriteRejection::NotANumber(_)
+        | WriteRejection::NumberOutOfRange(_)
+        | WriteRejection::HasSiblings
         | WriteRejection::ReleaseRequired => Problem::new(Code::Conflict, rejection.to_string()),
     }
 }

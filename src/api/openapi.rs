@@ -77,7 +77,7 @@ fn operation(endpoint: &Endpoint, schemas: &mut Schemas) -> Value {
     } else {
         "health"
     };
-    let is_conditional_read = endpoint.has_entity_tag() && !endpoint.verb.writes();
+    let is_conditional_read = endpoint.has_entity_tag() && !endpoint.writes();
     let unchanged = is_conditional_read.then_some((304, "Not modified", BodyContentType::Empty));
     let mut responses = Map::new();
     for (status, description, content) in endpoint.responses.iter().flatten().chain(&unchanged) {
@@ -241,7 +241,7 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         json!({"name": name, "in": "path", "required": true, "description": description, "schema": {"type": "string"}})
     });
     let is_admitted = is_admitted(endpoint);
-    let writes = endpoint.verb.writes();
+    let writes = endpoint.writes();
     let conditions = if writes {
         WRITE_PRECONDITIONS
     } else {
@@ -298,7 +298,7 @@ fn response_headers(endpoint: &Endpoint) -> Value {
         }
     };
     let is_admitted = is_admitted(endpoint);
-    let writes = endpoint.verb.writes();
+    let writes = endpoint.writes();
     let has_tag = endpoint.has_entity_tag();
     // Sessions do not cover namespace configuration.
     let is_record_request =
@@ -400,7 +400,7 @@ const ACCESS_ERRORS: [(Code, &str); 3] = [
 /// Returns the errors that an endpoint can produce in addition to `ACCESS_ERRORS`.
 fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
     let is_admitted = is_admitted(endpoint);
-    let writes = endpoint.verb.writes();
+    let writes = endpoint.writes();
     let has_tag = endpoint.has_entity_tag();
     let has_body = (is_admitted && writes) || endpoint.payload.is_some();
     let is_batch = matches!(endpoint.handler, Handler::Batch);

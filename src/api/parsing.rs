@@ -132,7 +132,9 @@ impl ParsedSize {
                 },
             },
             (BodyContentType::Json(_), Handler::Write(..)) => Self::of_json_levels(body, WRITE_JSON_LEVELS),
-            (BodyContentType::Json(_), Handler::Batch) => Self::of_json_levels(body, BATCH_JSON_LEVELS),
+            (BodyContentType::Json(_), Handler::Batch | Handler::ReadMany) => {
+                Self::of_json_levels(body, BATCH_JSON_LEVELS)
+            }
             (BodyContentType::Empty, _) | (BodyContentType::Other(_), Handler::Write(..)) => Self::default(),
             (BodyContentType::Other("application/wasm"), _) => Self {
                 retained: 0,

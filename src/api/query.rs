@@ -4,7 +4,8 @@
 use std::borrow::Cow;
 
 use atoll_core::model::limits;
-use atoll_core::model::request::PageRequest;
+use atoll_core::model::records::rows::Number;
+use atoll_core::model::request::{NameRange, Order, PageRequest, ScoreCursor, ScoreRange};
 
 use crate::endpoints::Parameter;
 use crate::path;
@@ -105,6 +106,82 @@ impl QueryParams {
         let limit = self.limit(limits::LISTING_DEFAULT, limits::LISTING_MAX)?;
         let after = self.key_text("after")?.map(str::to_owned);
         Ok(PageRequest { after, limit })
+    }
+
+    fn order(&self) -> Result<Order, Problem> {
+        Ok(if self.flag("reverse")? {
+            Order::Descending
+        } else {
+            Order::Ascending
+        })
+    }
+
+    /// Parses the page, the bounds and the direction of a listing of keys, members or fields.
+    ///
+    /// # Errors
+    /// 400 if a parameter is invalid, or if `end` precedes `start`.
+    pub(crate) fn name_range(&self) -> Result<NameRange, Problem> {
+        let start = self.key_text("start")?;
+        let end = self.key_text("end")?;
+        if let (Some(start), Some(end)) = (start, end)
+            && end < start
+        {
+            return Err(Problem::invalid(format!(
+                "end ({end:?}) precedes start ({start:?}): swap them; start is the lower bound even \
+                 with reverse=true"
+            )));
+        }
+        Ok(NameRange {
+            start: start.map(str::to_owned),
+            end: end.map(str::to_owned),
+            order: self.order()?,
+            page: self.page()?,
+        })
+    }
+
+    /// Parses the page, the bounds and the direction of a read of a sorted set.
+    ///
+    /// # Errors
+    /// 400 if a parameter is invalid, or if `max` is less than `min`.
+    pub(crate) fn score_range(&self) -> Result<ScoreRange, Problem> {
+        let min = self.score_bound("min")?;
+        let max = self.score_bound("max")?;
+        if let (Some(min), Some(max)) = (min, max)
+            && max.to_f64() < min.to_f64()
+        {
+            return Err(Problem::invalid(format!(
+                "max ({max}) is less than min ({min}): swap them; min is the lower bound even with \
+                 reverse=true"
+            )));
+        }
+        let invalid_cursor = || {
+            Problem::invalid("the query parameter \"after\" is invalid: pass `next` from the previous page")
+        };
+        let after = self.text("after").filter(|text| !text.is_empty());
+        Ok(ScoreRange {
+            min,
+            max,
+            order: self.order()?,
+            after: after
+                .map(|text| ScoreCursor::parse(text).ok_or_else(invalid_cursor))
+                .transpose()?,
+            limit: self.limit(limits::LISTING_DEFAULT, limits::LISTING_MAX)?,
+        })
+    }
+
+    /// Parses a bound on scores. An infinity becomes the most extreme score.
+    fn score_bound(&self, name: &str) -> Result<Option<Number>, Problem> {
+        let Some(text) = self.text(name) else {
+            return Ok(None);
+        };
+        // An unescaped plus sign arrives as a space.
+        let bound = text.trim_start().parse::<f64>().ok();
+        let score = bound.and_then(|bound| Number::score(bound.clamp(f64::MIN, f64::MAX)));
+        score.map(Some).ok_or_else(|| {
+            Problem::invalid(format!(
+                "the query parameter {name:?} is {text:?}: use a number, or omit it"
+            ))
+        })
     }
 
     /// Returns a query parameter that holds a key or key prefix, such as `after`. An empty value is

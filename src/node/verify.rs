@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use atoll_core::format::codec::DecodeError;
 use atoll_core::format::idempotency::{decode_record, decode_tally};
+use atoll_core::format::keys::ScoreKeys;
 use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
 use atoll_core::format::keys::log::LogKey;
 use atoll_core::format::keys::{NameKey, ReferenceKey, Referrer, RowKey, purge, search};
@@ -221,6 +222,7 @@ fn verify_partition(
         digest: DigestTree::default(),
         usage: UsageChanges::default(),
         purge_entries: 0,
+        score_entries: 0,
         tombstones: TombstoneTally::default(),
         open: None,
         report,
@@ -244,6 +246,7 @@ fn verify_partition(
     }
     scan.close_record()?;
     scan.check_purge_totals(&loaded.state)?;
+    scan.check_score_total(loaded.state.partition)?;
     let computed = scan.digest;
     let usage = scan.usage.applied_to(&NamespaceUsage::new());
     if computed != loaded.digest {
@@ -278,6 +281,7 @@ struct RowScan<'a> {
     usage: UsageChanges,
     /// Number of entries that the purge index should have.
     purge_entries: u64,
+    score_entries: u64,
     tombstones: TombstoneTally,
     open: Option<OpenRecord>,
     report: &'a mut VerifyReport,
@@ -308,6 +312,7 @@ impl RowScan<'_> {
             }
         }
         self.check_purge_entries(&key, &row)?;
+        self.check_score_entry(&key, &row)?;
         if values::encode_row(&row) != bytes {
             self.report
                 .add_finding(format!("row {:?} is not in canonical form", key.row));
@@ -334,6 +339,36 @@ impl RowScan<'_> {
                 self.report
                     .add_finding(format!("row {:?} has no matching purge index entry", key.row));
             }
+        }
+        Ok(())
+    }
+
+    fn check_score_entry(&mut self, key: &RowKey, row: &Row) -> Result<(), StoreError> {
+        let Some(entry) = ScoreKeys::for_row(key.partition, &key.row, Some(row)) else {
+            return Ok(());
+        };
+        self.score_entries += 1;
+        if self.store.get(Family::Search, &entry)? != Some(values::encode_row(row).into()) {
+            let finding = format!("row {:?} has no matching score index entry", key.row);
+            self.report.add_finding(finding);
+        }
+        Ok(())
+    }
+
+    /// Compares the size of the score index with the scanned rows.
+    fn check_score_total(&mut self, partition: PartitionId) -> Result<(), StoreError> {
+        let range = ScoreKeys::partition_range(partition);
+        let mut entries = 0;
+        self.store
+            .scan(Family::Search, &range.from, &range.to, &mut |_, _| {
+                entries += 1;
+                ControlFlow::Continue(())
+            })?;
+        if entries != self.score_entries {
+            self.report.add_finding(format!(
+                "partition {partition}: the score index has {entries} entries, but the rows yield {}",
+                self.score_entries
+            ));
         }
         Ok(())
     }

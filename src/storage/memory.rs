@@ -212,14 +212,27 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn last(&self, family: Family, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, StoreError> {
+    fn scan_reverse(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), StoreError> {
         if from >= to {
-            return Ok(None);
+            return Ok(());
         }
-        let state = self.readable(family)?;
-        let rows = state.live.rows(family);
-        let last = rows.range::<[u8], _>(half_open(from, to)).next_back();
-        Ok(last.map(|(key, value)| (key.clone(), value.clone())))
+        let rows = Arc::clone(self.readable(family)?.live.rows(family));
+        let mut entries = rows.range::<[u8], _>(half_open(from, to)).rev();
+        let _ = entries.try_for_each(|(key, value)| visit(key, value));
+        Ok(())
+    }
+
+    fn get_each(&self, family: Family, keys: &[Vec<u8>], visit: Visit<'_>) -> Result<(), StoreError> {
+        let rows = Arc::clone(self.readable(family)?.live.rows(family));
+        let mut entries = keys.iter().filter_map(|key| rows.get_key_value(key.as_slice()));
+        let _ = entries.try_for_each(|(key, value)| visit(key, value));
+        Ok(())
     }
 
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use atoll_cluster::metadata::Quotas;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::{NodeIdentity, PartitionTable};
-use atoll_core::format::keys::Listing;
-use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::objects::bucket::ObjectQuery;
-use atoll_core::model::partitions::{PartitionScope, PartitionSet};
-use atoll_core::model::records::{RecordType, RowId};
-use atoll_core::model::request::Query;
-use atoll_core::model::results::{PartitionDigest, QueryResult};
+use atoll_core::model::partitions::{PartitionScope, PartitionSet, partition_of};
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::records::{RecordId, RowId};
+use atoll_core::model::request::{Query, RecordListing, RowName, Selection};
+use atoll_core::model::results::{CollectionPage, PartitionDigest, QueryResult, RecordPage};
+use atoll_core::model::{RequestError, limits};
+use atoll_replication::partition::listing::{PartitionFilter, RecordLister};
 use atoll_replication::partition::{Searcher, conflict_log, objects, reading};
 use atoll_runtime::admission::{Admission, Queue};
 use atoll_runtime::env::ClusterClock;
@@ -95,33 +96,90 @@ impl Reader {
             .unwrap_or_else(|error| Err(RequestError::Internal(format!("scan failed: {error}"))))
     }
 
+    fn collection(
+        &self,
+        scope: PartitionScope,
+        record: &RecordId,
+        selection: &Selection,
+    ) -> Result<CollectionPage, RequestError> {
+        let reader = reading::LiveRowReader {
+            store: self.database.store.as_ref(),
+            partition: scope.single_partition(),
+            now: self.clock.expiry_time(),
+        };
+        reader.collection(record, selection)
+    }
+
+    fn records(
+        &self,
+        listing: &RecordListing,
+        filter: Option<PartitionFilter>,
+    ) -> Result<RecordPage, RequestError> {
+        let lister = RecordLister {
+            store: self.database.store.as_ref(),
+            count: self.identity.partitions,
+            filter,
+            now: self.clock.expiry_time(),
+        };
+        lister.list(listing)
+    }
+
+    /// Reads the named rows that pass `filter`, and returns `None` for the other rows.
+    fn rows(
+        &self,
+        namespace: &Namespace,
+        names: &[RowName],
+        filter: Option<PartitionFilter>,
+    ) -> Result<Vec<Option<Row>>, RequestError> {
+        let count = self.identity.partitions;
+        let is_local = |name: &RowName| {
+            filter.is_none_or(|filter| {
+                filter
+                    .partitions
+                    .contains(partition_of(namespace, &name.key, count))
+            })
+        };
+        let local = names.iter().filter(|name| is_local(name));
+        let ids: Vec<RowId> = local.map(|name| name.in_namespace(namespace)).collect();
+        let rows = reading::rows(
+            self.database.store.as_ref(),
+            &ids,
+            count,
+            self.clock.expiry_time(),
+        )?;
+        if rows.len() < ids.len() {
+            return Err(RequestError::Invalid(format!(
+                "the requested records hold more than {} bytes: read fewer records per request",
+                limits::LISTING_BYTES_MAX
+            )));
+        }
+        let mut rows = rows.into_iter();
+        Ok(names
+            .iter()
+            .map(|name| is_local(name).then(|| rows.next())?)
+            .collect())
+    }
+
     /// Runs a query against the local replicas of the partitions in `scope`. Listings omit expired
     /// records.
     fn query(&self, query: &Query, scope: PartitionScope) -> Result<QueryResult, RequestError> {
         let store = self.database.store.as_ref();
         let count = self.identity.partitions;
         let within = match scope {
-            PartitionScope::Subset(part) if part != PartitionSet::all(count) => {
-                Some(reading::PartitionFilter {
-                    partitions: part,
-                    count,
-                })
-            }
+            PartitionScope::Subset(part) if part != PartitionSet::all(count) => Some(PartitionFilter {
+                partitions: part,
+                count,
+            }),
             _ => None,
         };
         Ok(match query {
             Query::Parts(record, page) => {
-                let partition = scope.single_partition();
-                let now = self.clock.expiry_time();
-                let reader = reading::LiveRowReader {
-                    store,
-                    partition,
-                    now,
-                };
-                match record.record_type {
-                    RecordType::Map => QueryResult::Fields(reader.fields(record, page)?),
-                    _ => QueryResult::Members(reader.members(record, page)?),
-                }
+                let selection = Selection::Names(page.clone().into());
+                self.collection(scope, record, &selection)?
+                    .into_parts(record.record_type)
+            }
+            Query::Collection(record, selection) => {
+                QueryResult::Collection(self.collection(scope, record, selection)?)
             }
             Query::Keys {
                 namespace,
@@ -129,16 +187,17 @@ impl Reader {
                 prefix,
                 page,
             } => {
-                let listing = Listing {
-                    namespace,
+                let listing = RecordListing {
+                    namespace: namespace.clone(),
                     record_type: *record_type,
-                    is_hidden: false,
-                    prefix,
-                    after: page.after.as_deref(),
+                    prefix: prefix.clone(),
+                    range: page.clone().into(),
+                    includes_rows: false,
                 };
-                let now = self.clock.expiry_time();
-                QueryResult::Keys(reading::list(store, &listing, page.limit, now, count, within)?)
+                QueryResult::Keys(self.records(&listing, within)?.into())
             }
+            Query::Records(listing) => QueryResult::Records(self.records(listing, within)?),
+            Query::Rows(namespace, names) => QueryResult::Rows(self.rows(namespace, names, within)?),
             Query::Objects(ObjectQuery::Search(search)) => {
                 let searcher = Searcher {
                     store,

@@ -1,5 +1,5 @@
-//! Scatter-gather for queries that span partitions: key listings, namespaces, the conflict log and
-//! digests.
+//! Scatter-gather for queries that span partitions: reads of many keys, listings, namespaces, the
+//! conflict log and digests.
 //!
 //! A node serves the partitions that it holds, queries a small set of other nodes for the rest, and
 //! merges the results. Each node returns only its share of a page (see `page_shares`).
@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use atoll_cluster::rpc::{CallError, broadcast};
 use atoll_cluster::state::NodeIdentity;
-use atoll_core::model::RequestError;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::partitions::{PartitionScope, PartitionSet};
-use atoll_core::model::results::{ListingPage, QueryResult};
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::request::Order;
+use atoll_core::model::results::{QueryResult, RecordPage};
+use atoll_core::model::{RequestError, limits};
 use atoll_replication::multiraft::{CallKind, FailedAttempts, RaftHandles};
 use atoll_replication::partition::objects;
 use atoll_runtime::admission::Queue;
@@ -50,12 +52,12 @@ pub(crate) struct Gatherer {
 }
 
 impl Gatherer {
-    /// Queries all partitions and merges the results. Each node enforces the consistency
-    /// requirements for the partitions that it serves.
+    /// Queries the partitions in the request's scope and merges the results. Each node enforces the
+    /// consistency requirements for the partitions that it serves.
     pub(crate) async fn gather(&self, execution: &Execution<'_>) -> Result<Response, RequestError> {
         let raft = self.node_forwarder.raft(execution.scope)?;
         let _permit = execution.acquire(Queue::Gathers, 1).await?;
-        let mut missing = PartitionSet::all(self.identity.partitions);
+        let mut missing: PartitionSet = execution.scope.partitions(self.identity.partitions).collect();
         let mut shares = PageShares::new(execution.request.action.clone(), self.identity.partitions);
         let mut parts: Vec<Part> = Vec::new();
         while !missing.is_empty() {
@@ -232,10 +234,14 @@ fn max_staleness(left_ms: Option<u64>, right_ms: Option<u64>) -> Option<u64> {
 fn join(left: QueryResult, right: QueryResult, limit: usize) -> Option<QueryResult> {
     Some(match (left, right) {
         (QueryResult::Keys(left), QueryResult::Keys(right)) => {
-            let pages = [left, right].map(|page| (page.keys, page.next.is_some()));
-            let (keys, is_truncated) = merge(pages, limit, |listed| &listed.key);
-            let next = keys.last().filter(|_| is_truncated).map(|last| last.key.clone());
-            QueryResult::Keys(ListingPage { keys, next })
+            QueryResult::Keys(merge_records(left.into(), right.into(), limit).into())
+        }
+        (QueryResult::Records(left), QueryResult::Records(right)) => {
+            QueryResult::Records(merge_records(left, right, limit))
+        }
+        (QueryResult::Rows(left), QueryResult::Rows(right)) if left.len() == right.len() => {
+            let rows = left.into_iter().zip(right);
+            QueryResult::Rows(rows.map(|(left, right)| left.or(right)).collect())
         }
         (
             QueryResult::Conflicts {
@@ -248,7 +254,7 @@ fn join(left: QueryResult, right: QueryResult, limit: usize) -> Option<QueryResu
             },
         ) => {
             let pages = [(entries, is_truncated), (others, is_other_truncated)];
-            let (entries, is_truncated) = merge(pages, limit, |(key, _)| key);
+            let (entries, is_truncated) = merge(pages, (limit, Order::Ascending), |(key, _)| key);
             QueryResult::Conflicts {
                 entries,
                 is_truncated,
@@ -275,26 +281,48 @@ fn join(left: QueryResult, right: QueryResult, limit: usize) -> Option<QueryResu
     })
 }
 
+fn merge_records(left: RecordPage, right: RecordPage, limit: usize) -> RecordPage {
+    let order = left.order;
+    let pages = [left, right].map(|page| (page.records, page.next.is_some()));
+    let (mut records, mut is_truncated) = merge(pages, (limit, order), |(listed, _)| &listed.key);
+    // The last record may take the page over the byte limit.
+    let mut bytes = 0;
+    let over_limit = records.iter().position(|(_, row)| {
+        bytes += row.as_ref().map_or(0, Row::stored_bytes);
+        bytes > limits::LISTING_BYTES_MAX
+    });
+    if let Some(last) = over_limit {
+        is_truncated |= last + 1 < records.len();
+        records.truncate(last + 1);
+    }
+    let next = records
+        .last()
+        .filter(|_| is_truncated)
+        .map(|(last, _)| last.key.clone());
+    RecordPage { records, order, next }
+}
+
 /// Merges two sorted pages. Returns the merged entries and whether more entries follow.
 ///
 /// If an input page is truncated, the result ends no later than that page's last key. Going further
 /// could skip keys that the truncated page omitted.
 fn merge<T, K: Ord + Clone>(
     pages: [(Vec<T>, bool); 2],
-    limit: usize,
+    (limit, order): (usize, Order),
     key: impl Fn(&T) -> &K,
 ) -> (Vec<T>, bool) {
+    let compare = |left: &K, right: &K| order.apply(left.cmp(right));
     let truncated = pages.iter().filter(|(_, is_truncated)| *is_truncated);
     let end = truncated
         .filter_map(|(entries, _)| entries.last())
         .map(&key)
-        .min()
+        .min_by(|left, right| compare(left, right))
         .cloned();
     let mut is_truncated = pages.iter().any(|(_, is_truncated)| *is_truncated);
     let mut merged: Vec<T> = pages.into_iter().flat_map(|(entries, _)| entries).collect();
-    merged.sort_by(|left, right| key(left).cmp(key(right)));
+    merged.sort_by(|left, right| compare(key(left), key(right)));
     if let Some(end) = end {
-        merged.retain(|entry| *key(entry) <= end);
+        merged.retain(|entry| compare(key(entry), &end).is_le());
     }
     // The limit is inclusive.
     if merged.len() > limit {

@@ -4,10 +4,12 @@
 //! Each node is first queried for its expected share and a margin. A node whose result ends before
 //! the merged page is full is queried again with a higher limit.
 
+use std::cmp::Reverse;
+
 use atoll_core::model::ids::PartitionCount;
 use atoll_core::model::objects::bucket::{ObjectPosition, ObjectQuery};
 use atoll_core::model::partitions::PartitionSet;
-use atoll_core::model::request::{Action, Query};
+use atoll_core::model::request::{Action, Order, Query};
 use atoll_core::model::results::QueryResult;
 
 /// Margin above the expected share, in standard deviations. Uniformly hashed keys exceed the margin
@@ -87,6 +89,7 @@ impl PageShares {
 pub(super) fn limit_mut(action: &mut Action) -> Option<&mut usize> {
     match action {
         Action::Read(Query::Keys { page, .. }) => Some(&mut page.limit),
+        Action::Read(Query::Records(listing)) => Some(&mut listing.range.page.limit),
         Action::Read(Query::Conflicts { limit, .. }) => Some(limit),
         Action::Read(Query::Objects(ObjectQuery::Listing(listing))) => Some(&mut listing.limit),
         Action::Read(Query::Objects(ObjectQuery::Search(search))) => Some(&mut search.limit),
@@ -98,6 +101,7 @@ pub(super) fn limit_mut(action: &mut Action) -> Option<&mut usize> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Position<'a> {
     Key(&'a [u8]),
+    DescendingKey(Reverse<&'a [u8]>),
     Object(&'a ObjectPosition),
 }
 
@@ -107,6 +111,14 @@ fn positions(result: &QueryResult) -> (Vec<Position<'_>>, bool) {
         QueryResult::Keys(page) => {
             let keys = page.keys.iter().map(|listed| listed.key.as_bytes());
             (keys.map(Position::Key).collect(), page.next.is_some())
+        }
+        QueryResult::Records(page) => {
+            let keys = page.records.iter().map(|(listed, _)| listed.key.as_bytes());
+            let positions = keys.map(|key| match page.order {
+                Order::Ascending => Position::Key(key),
+                Order::Descending => Position::DescendingKey(Reverse(key)),
+            });
+            (positions.collect(), page.next.is_some())
         }
         QueryResult::Conflicts {
             entries,

@@ -27,10 +27,12 @@ use crate::model::objects::import::{ImportChange, is_importable};
 use crate::model::objects::object::{ChunkId, ObjectVersion, pair_bytes};
 use crate::model::partitions::{PartitionSet, are_colocated};
 use crate::model::records::change::Content;
+use crate::model::records::rows::{Collection, Number};
 use crate::model::records::{RowId, Version};
 use crate::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,
 };
+use crate::model::request::{RowName, Selection};
 
 const REQUEST_FORMAT: u8 = 1;
 const RESPONSE_FORMAT: u8 = 1;
@@ -395,6 +397,15 @@ fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
         }
         Operation::DeleteRegister { context } => check_context(context.as_deref()),
         Operation::UpdateMap { set, .. } => set.iter().try_for_each(|(_, value)| check_value(value)),
+        Operation::UpdateFields(Collection::Map, update) => {
+            update.set.iter().try_for_each(|(_, value)| check_value(value))
+        }
+        Operation::UpdateFields(Collection::SortedSet, update)
+            if update.set.iter().all(|(_, score)| Number::parse(score).is_some()) =>
+        {
+            Ok(())
+        }
+        Operation::UpdateFields(..) => reject("it has an invalid score, or treats a set as a map"),
         Operation::Release(_) => reject("its release is not the last operation"),
         Operation::Sweep(_) | Operation::Erase { .. } => reject("it contains an internal operation"),
         Operation::PutObject { version, .. } | Operation::RestoreObject { version, .. } => {
@@ -462,6 +473,23 @@ fn is_valid_query(query: &Query) -> bool {
     match query {
         Query::Parts(record, page) => record.record_type.has_parts() && is_valid_page(page),
         Query::Keys { prefix, page, .. } => prefix.len() <= limits::KEY_BYTES_MAX && is_valid_page(page),
+        Query::Collection(record, selection) => {
+            match (Collection::for_type(record.record_type), &**selection) {
+                (Some(Collection::Set | Collection::Map), Selection::Names(range)) => range.is_bounded(),
+                (Some(Collection::SortedSet), Selection::Scores(range)) => range.is_bounded(),
+                (collection, selection) => collection.is_some() && *selection == Selection::Size,
+            }
+        }
+        Query::Records(listing) => {
+            let has_valid_rows = !listing.includes_rows || !listing.record_type.has_parts();
+            listing.prefix.len() <= limits::KEY_BYTES_MAX && listing.range.is_bounded() && has_valid_rows
+        }
+        Query::Rows(_, rows) => {
+            let is_valid = |row: &RowName| {
+                !row.record_type.has_chunks() && row.record_type.has_parts() == row.part.is_some()
+            };
+            (1..=limits::RECORDS_PER_READ_MAX).contains(&rows.len()) && rows.iter().all(is_valid)
+        }
         Query::Conflicts { limit, .. } => (1..=limits::CONFLICTS_MAX).contains(limit),
         Query::Objects(query) => query.is_bounded(),
         Query::Configuration(_)

@@ -76,13 +76,24 @@ pub const DEV_NODES_MAX: usize = 9;
 /// [`COMMIT_BYTES_MAX`] even with maximum-length keys.
 pub const OPERATIONS_PER_REQUEST_MAX: usize = 1000;
 
-/// Maximum number of changes in one commit. The fsync is fully amortized at this size, so larger
-/// commits gain nothing.
+/// Maximum number of requested changes in one commit. The fsync is fully amortized at this size, so
+/// larger commits gain nothing. Each write can also restart an expired collection, which at most
+/// doubles the number.
 pub const COMMIT_CHANGES_MAX: usize = 1024;
 
 /// Maximum size of the payloads and keys in one commit: twice the largest request body, to allow
 /// batching. Queues and frames hold whole commits, so this also bounds their size.
 pub const COMMIT_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Maximum size of the stored data that one transaction repeats in its commit. A TTL change repeats
+/// the value. Together with [`COMMIT_BYTES_MAX`] and [`COMMIT_REPEATED_BYTES`], this fits a frame.
+pub const TRANSACTION_REPEATED_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
+
+/// Size of the repeated data at which a commit accepts no further transaction.
+pub(crate) const COMMIT_REPEATED_BYTES: usize = 256 * 1024;
+
+/// Maximum number of records in one read request, which equals the default size of a page.
+pub const RECORDS_PER_READ_MAX: usize = 1000;
 
 /// Maximum total size of the stored rows that one transaction accesses. Single-row transactions are
 /// exempt. At four times [`COMMIT_BYTES_MAX`], it lets a batch overwrite values that several

@@ -61,6 +61,10 @@ pub enum Mutation {
     RemoveUnseen,
     /// Removing a map field fails to delete the versions that the remove operation observed.
     KeepRemovedField,
+    /// An assignment or a removal leaves no floor, so a concurrent increment restores the old total.
+    KeepCanceledIncrements,
+    /// A write to an expired collection discards its members although another region extended it.
+    RestartIgnoresExtension,
     /// A counter's totals from other regions are added, not merged.
     AddTotals,
     /// A reset also clears concurrent changes that it has not observed.

@@ -1,6 +1,7 @@
 //! Client and operator requests and their results. These types are shared by the protocol front
 //! ends, the coordinators and the partitions.
 
+mod ranges;
 mod write;
 
 use std::time::Duration;
@@ -9,11 +10,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::{Consistency, Frontier, SessionToken};
-use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, RegionId, Tenant};
+use crate::model::cluster::FeatureLevel;
+use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, RegionId, SubKey, Tenant};
 use crate::model::limits;
 use crate::model::namespaces::NamespaceChange;
 use crate::model::objects::bucket::ObjectQuery;
-use crate::model::partitions::{PartitionScope, PartitionSet, SYSTEM_PARTITION, partition_of};
+use crate::model::partitions::{PartitionScope, PartitionSet, SYSTEM_PARTITION, are_colocated, partition_of};
 use crate::model::records::idempotency::Idempotency;
 use crate::model::records::{BoundedOperation, RecordId, RecordType, RowId};
 use crate::model::security::policy::{AccessRequest, Permission, RequestContext};
@@ -21,6 +23,7 @@ use crate::model::security::{Principal, Resource};
 use crate::model::trace::TraceContext;
 
 pub use crate::model::records::rows::Operation;
+pub use ranges::{NameRange, Order, RecordListing, ScoreCursor, ScoreRange, Selection};
 pub use write::{
     Applied, BatchRejection, Precondition, Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
@@ -162,7 +165,13 @@ impl Request {
             Action::Read(query) => {
                 matches!(
                     query,
-                    Query::Parts(..) | Query::Keys { .. } | Query::Objects(_) | Query::Barrier { .. }
+                    Query::Parts(..)
+                        | Query::Keys { .. }
+                        | Query::Objects(_)
+                        | Query::Barrier { .. }
+                        | Query::Collection(..)
+                        | Query::Records(_)
+                        | Query::Rows(..)
                 )
             }
             Action::Configure(..) => false,
@@ -183,7 +192,7 @@ impl Request {
     /// per record.
     pub fn required_permissions(&self) -> impl Iterator<Item = AccessRequest<'_>> {
         let read = match &self.action {
-            Action::Write(_) => None,
+            Action::Write(_) | Action::Read(Query::Rows(..)) => None,
             Action::Configure(change, _) => {
                 let permission = if change.is_drop {
                     Permission::DropNamespace
@@ -192,7 +201,8 @@ impl Request {
                 };
                 Some(AccessRequest::for_namespace(permission, &self.namespace, None))
             }
-            Action::Get(RowId { record, .. }) | Action::Read(Query::Parts(record, _)) => {
+            Action::Get(RowId { record, .. })
+            | Action::Read(Query::Parts(record, _) | Query::Collection(record, _)) => {
                 let permission = Permission::GetRecord;
                 let key = Some(record.key.as_str());
                 Some(AccessRequest::for_namespace(permission, &record.namespace, key))
@@ -203,6 +213,12 @@ impl Request {
                 Permission::ListRecords,
                 namespace,
                 Some(prefix.as_str()),
+            )),
+            // The API also requires `GetRecord` for each value that it returns.
+            Action::Read(Query::Records(listing)) => Some(AccessRequest::for_namespace(
+                Permission::ListRecords,
+                &listing.namespace,
+                Some(listing.prefix.as_str()),
             )),
             Action::Read(
                 Query::Configuration(namespace)
@@ -246,7 +262,15 @@ impl Request {
             };
             AccessRequest::for_namespace(permission, &write.namespace, Some(write.key.as_str()))
         });
-        read.into_iter().chain(writes)
+        let rows = match &self.action {
+            Action::Read(Query::Rows(namespace, rows)) => Some((namespace, rows)),
+            _ => None,
+        };
+        let reads = rows.into_iter().flat_map(|(namespace, rows)| {
+            let keys = rows.iter().map(|row| Some(row.key.as_str()));
+            keys.map(move |key| AccessRequest::for_namespace(Permission::GetRecord, namespace, key))
+        });
+        read.into_iter().chain(reads).chain(writes)
     }
 
     /// Returns the specific S3 permission named in the request context, or `base` if there is none.
@@ -268,8 +292,14 @@ impl Request {
                 let first = transaction.writes.first()?;
                 Some((&first.namespace, &first.key))
             }
-            Action::Get(RowId { record, .. }) | Action::Read(Query::Parts(record, _)) => {
+            Action::Get(RowId { record, .. })
+            | Action::Read(Query::Parts(record, _) | Query::Collection(record, _)) => {
                 Some((&record.namespace, &record.key))
+            }
+            Action::Read(Query::Rows(namespace, rows)) => {
+                let first = &rows.first()?.key;
+                let is_one_group = rows.iter().all(|row| are_colocated(first, &row.key));
+                is_one_group.then_some((namespace, first))
             }
             Action::Read(Query::Objects(query)) => Some((query.bucket(), query.key()?)),
             Action::Read(Query::Barrier { namespace, key }) => Some((namespace, key.as_ref()?)),
@@ -277,6 +307,7 @@ impl Request {
             | Action::Read(
                 Query::Configuration(_)
                 | Query::Keys { .. }
+                | Query::Records(_)
                 | Query::Namespaces(_)
                 | Query::Summaries(_)
                 | Query::Conflicts { .. }
@@ -295,10 +326,40 @@ impl Request {
         }
         match self.partition_key() {
             Some((namespace, key)) => PartitionScope::Partition(partition_of(namespace, key, count)),
-            None => self
-                .origin
-                .partitions
-                .map_or(PartitionScope::All, PartitionScope::Subset),
+            None => {
+                let partitions = self.origin.partitions.or_else(|| self.partitions_of_rows(count));
+                partitions.map_or(PartitionScope::All, PartitionScope::Subset)
+            }
+        }
+    }
+
+    fn partitions_of_rows(&self, count: PartitionCount) -> Option<PartitionSet> {
+        let Action::Read(Query::Rows(namespace, rows)) = &self.action else {
+            return None;
+        };
+        Some(
+            rows.iter()
+                .map(|row| partition_of(namespace, &row.key, count))
+                .collect(),
+        )
+    }
+
+    /// Returns the feature level that must be active before a client may submit the request.
+    #[must_use]
+    pub fn required_level(&self) -> FeatureLevel {
+        let is_new_type = |record_type| record_type == RecordType::SortedSet;
+        match &self.action {
+            Action::Write(transaction) => {
+                let levels = transaction
+                    .writes
+                    .iter()
+                    .map(|write| write.operation.required_level());
+                levels.max().unwrap_or(FeatureLevel::OLDEST)
+            }
+            Action::Get(row) if is_new_type(row.record.record_type) => FeatureLevel::V3,
+            Action::Read(Query::Keys { record_type, .. }) if is_new_type(*record_type) => FeatureLevel::V3,
+            Action::Read(Query::Collection(..) | Query::Records(_) | Query::Rows(..)) => FeatureLevel::V3,
+            _ => FeatureLevel::OLDEST,
         }
     }
 }
@@ -361,13 +422,42 @@ pub enum Query {
     },
     /// The settings that listings show, for one tenant's namespaces or for all namespaces.
     Summaries(Option<Tenant>),
+    /// A part of a set, map or sorted set. Supersedes [`Self::Parts`]. This and the following
+    /// variants require feature level 3.
+    Collection(RecordId, Box<Selection>),
+    /// Records of one type. Supersedes [`Self::Keys`].
+    Records(Box<RecordListing>),
+    /// Rows of one namespace in any partitions. The rows of each partition are read atomically.
+    Rows(Namespace, Vec<RowName>),
+}
+
+/// Identifies a row within a namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowName {
+    pub record_type: RecordType,
+    pub key: Key,
+    /// The member or field, which exactly the collections need.
+    pub part: Option<SubKey>,
+}
+
+impl RowName {
+    #[must_use]
+    pub fn in_namespace(&self, namespace: &Namespace) -> RowId {
+        RowId {
+            record: RecordId::new(namespace.clone(), self.record_type, self.key.clone()),
+            sub_key: self.part.clone(),
+        }
+    }
 }
 
 impl Query {
     /// Returns the namespace whose rows or usage the query reads, if there is exactly one.
     pub fn data_namespace_mut(&mut self) -> Option<&mut Namespace> {
         match self {
+            Self::Records(listing) => Some(&mut listing.namespace),
             Self::Parts(RecordId { namespace, .. }, _)
+            | Self::Collection(RecordId { namespace, .. }, _)
+            | Self::Rows(namespace, _)
             | Self::Keys { namespace, .. }
             | Self::Namespaces(Some(namespace)) => Some(namespace),
             Self::Objects(ObjectQuery::Version { bucket, .. } | ObjectQuery::Upload { bucket, .. }) => {

@@ -18,7 +18,8 @@ use crate::model::objects::{SearchPage, StorageClass};
 use crate::model::partitions::DigestSum;
 use crate::model::records::idempotency::WriteResult;
 use crate::model::records::rows::{LossReason, ObjectSummary, Row};
-use crate::model::records::{MergeHandler, RecordId, Version};
+use crate::model::records::{MergeHandler, RecordId, RecordType, Version};
+use crate::model::request::Order;
 use crate::model::time::WallTime;
 
 /// The protocol-independent result of a request.
@@ -59,6 +60,113 @@ pub enum QueryResult {
     Search(SearchPage),
     /// The configured namespaces.
     Summaries(BTreeMap<Namespace, NamespaceSummary>),
+    /// A part of a set, map or sorted set.
+    Collection(CollectionPage),
+    /// Records of one type.
+    Records(RecordPage),
+    /// The requested rows, in the order of the request. `None` for rows in partitions that the
+    /// responding node was not queried for.
+    Rows(Vec<Option<Row>>),
+}
+
+/// A page of a set, map or sorted set, or its size.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct CollectionPage {
+    pub entries: Vec<CollectionEntry>,
+    /// Cursor for the next page. `None` on the last page.
+    pub next: Option<String>,
+    /// Number of members or fields in the whole collection, if only the size was requested.
+    pub size: Option<u64>,
+    /// Expiration time of the whole collection.
+    pub expires_at: Option<WallTime>,
+}
+
+/// A member or field.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CollectionEntry {
+    pub name: String,
+    /// The value of a field or the score of a member, as JSON text. Empty for a set member.
+    pub json: Bytes,
+    /// Expiration time of this member or field alone.
+    pub expires_at: Option<WallTime>,
+}
+
+impl CollectionPage {
+    /// Returns the expiration times of the members or fields that have their own TTL.
+    #[must_use]
+    pub fn expirations(&self) -> BTreeMap<String, WallTime> {
+        let expiration = |entry: &CollectionEntry| entry.expires_at.map(|at| (entry.name.clone(), at));
+        self.entries.iter().filter_map(expiration).collect()
+    }
+
+    /// Converts the page to the result of `Query::Parts`.
+    #[must_use]
+    pub fn into_parts(self, record_type: RecordType) -> QueryResult {
+        let expirations = self.expirations();
+        let next = self.next;
+        let entries = self.entries.into_iter();
+        if record_type == RecordType::Map {
+            let fields = entries.map(|entry| (entry.name, entry.json)).collect();
+            return QueryResult::Fields(FieldPage {
+                fields,
+                expirations,
+                next,
+            });
+        }
+        let members = entries.map(|entry| entry.name).collect();
+        QueryResult::Members(MemberPage {
+            members,
+            expirations,
+            next,
+        })
+    }
+
+    /// Converts the result of `Query::Parts`.
+    fn from_parts(
+        parts: impl IntoIterator<Item = (String, Bytes)>,
+        expirations: &BTreeMap<String, WallTime>,
+        next: Option<String>,
+    ) -> Self {
+        let entry = |(name, json): (String, Bytes)| CollectionEntry {
+            expires_at: expirations.get(&name).copied(),
+            name,
+            json,
+        };
+        Self {
+            entries: parts.into_iter().map(entry).collect(),
+            next,
+            ..Self::default()
+        }
+    }
+}
+
+/// A page of records of one type in a namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordPage {
+    /// The records, each with its row if rows were requested.
+    pub records: Vec<(ListedKey, Option<Row>)>,
+    pub order: Order,
+    /// Cursor for the next page. `None` on the last page.
+    pub next: Option<String>,
+}
+
+impl From<ListingPage> for RecordPage {
+    fn from(page: ListingPage) -> Self {
+        Self {
+            records: page.keys.into_iter().map(|listed| (listed, None)).collect(),
+            order: Order::Ascending,
+            next: page.next,
+        }
+    }
+}
+
+impl From<RecordPage> for ListingPage {
+    fn from(page: RecordPage) -> Self {
+        Self {
+            keys: page.records.into_iter().map(|(listed, _)| listed).collect(),
+            next: page.next,
+        }
+    }
 }
 
 /// Encoded conflict log entries in key order. A newest-first page has inverted keys.

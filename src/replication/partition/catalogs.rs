@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::{CatalogLoader, EngineScope, Quotas};
+use atoll_cluster::tables::iam::PENDING_ERASURES;
 use atoll_core::model::RequestError;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{Namespace, PartitionCount, PartitionId};
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Quota, allowance};
 use atoll_core::model::records::RecordId;
-use atoll_core::model::request::Transaction;
+use atoll_core::model::request::{Operation, Transaction, WriteRequest};
+use atoll_core::model::services::PendingErasure;
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::{EntryBuilder, EntryError, ReadError, outcome_bytes};
 
@@ -54,6 +57,37 @@ impl Catalogs {
         self.scope.check_transaction(&self.namespaces, transaction)?;
         if self.namespaces.is_superseded(transaction) {
             return Err(RequestError::BucketChanged);
+        }
+        Ok(())
+    }
+
+    /// Rejects a TTL change while an erasure is deleting the record. The change would carry the
+    /// erased value past the erasure's cutoff. `applied` is the partition's version vector.
+    pub(super) fn check_erasures(
+        &self,
+        store: &dyn Store,
+        (partition, applied): (PartitionId, &VersionVector),
+        transaction: &Transaction,
+    ) -> Result<(), RequestError> {
+        let renewals = transaction
+            .writes
+            .iter()
+            .filter(|write| matches!(write.operation, Operation::Expire(..)));
+        let records: Vec<RecordId> = renewals.map(WriteRequest::record).collect();
+        if records.is_empty() {
+            return Ok(());
+        }
+        let parts = PENDING_ERASURES.all(store)?;
+        let (erasures, _) = PendingErasure::assemble(parts, self.partition_count);
+        for erasure in erasures {
+            let deletion = erasure.deletion(partition);
+            let is_deleted = deletion.is_final && applied.covers_all(&deletion.through);
+            if !is_deleted && records.iter().any(|record| erasure.job.scope.covers(record)) {
+                return Err(RequestError::unavailable(
+                    "the record is being erased, so its TTL was not changed: try again when the erasure \
+                     has deleted the values, or write the value with a new TTL",
+                ));
+            }
         }
         Ok(())
     }

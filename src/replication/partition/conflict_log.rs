@@ -7,6 +7,7 @@ use atoll_core::format::keys::{ConflictLogKey, KeyRange};
 use atoll_core::format::values;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::records::RecordId;
+use atoll_core::model::request::Order;
 use atoll_core::model::results::{ConflictPage, ConflictView, RawConflictPage};
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
@@ -15,7 +16,8 @@ use atoll_storage::partition::{ReadError, scan};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 
-use crate::partition::reading::{PartitionFilter, page};
+use crate::partition::listing::PartitionFilter;
+use crate::partition::reading::page;
 
 /// Length of the first time window of a backward read. Each further window is twice as long.
 const FIRST_WINDOW_MICROS: u64 = 1_000;
@@ -41,10 +43,16 @@ pub fn read(
         from: from.to_vec(),
         ..ConflictLogKey::full_range()
     };
-    let (entries, is_truncated) = page(store, Family::ConflictLog, &range, limit, |key, value| {
-        let entry = || (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-        Ok(matches(key, value)?.then(|| (entry(), key.len() + value.len())))
-    })?;
+    let (entries, is_truncated) = page(
+        store,
+        Family::ConflictLog,
+        (&range, Order::Ascending),
+        limit,
+        |key, value| {
+            let entry = || (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            Ok(matches(key, value)?.then(|| (entry(), key.len() + value.len())))
+        },
+    )?;
     Ok(RawConflictPage {
         entries,
         is_truncated,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use atoll_core::format::{RewindReason, agreement};
 use atoll_core::inject_bug;
 use atoll_core::model::causality::Dot;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::cluster::Epoch;
 use atoll_core::model::consensus::Term;
 use atoll_core::model::ids::{PartitionId, RegionId, ReplicaId};
@@ -382,7 +383,7 @@ impl PartitionEngine {
             if next.reply.is_closed() {
                 continue; // The client disconnected, so the write can be skipped.
             }
-            match self.check_write(&next, space, tick) {
+            match self.check_write(&next, &builder.state().vector, space, tick) {
                 Ok(()) => waiters.writes.push(next),
                 Err(error) => drop(next.reply.send(Err(error))),
             }
@@ -398,7 +399,7 @@ impl PartitionEngine {
         let transactions = waiters.writes.iter().map(|write| &write.transaction);
         let changes_max: usize = transactions
             .clone()
-            .map(|transaction| transaction.changes_max())
+            .map(|transaction| transaction.timestamps_max())
             .sum();
         // Lifecycle rules count from the timestamp, so a slow clock must not backdate it.
         let latest = now.max(self.services.clock.latest_time());
@@ -419,9 +420,15 @@ impl PartitionEngine {
     }
 
     /// Rechecks the conditions that may have changed while a write was queued: the region's
-    /// membership, the leadership epoch, the binding, the bucket settings, the disk space and the
-    /// client's limit on bytes read.
-    fn check_write(&self, write: &PendingWrite, space: &Space, now: Tick) -> Result<(), RequestError> {
+    /// membership, the leadership epoch, the binding, the bucket settings, erasures, the disk space
+    /// and the client's limit on bytes read.
+    fn check_write(
+        &self,
+        write: &PendingWrite,
+        applied: &VersionVector,
+        space: &Space,
+        now: Tick,
+    ) -> Result<(), RequestError> {
         let region = self.services.region();
         let list = self.services.peers.list();
         let writes = &write.transaction.writes;
@@ -443,7 +450,13 @@ impl PartitionEngine {
         {
             return Err(self.not_leader());
         }
-        self.services.catalogs.check_transaction(&write.transaction)?;
+        let catalogs = &self.services.catalogs;
+        catalogs.check_transaction(&write.transaction)?;
+        catalogs.check_erasures(
+            self.services.store(),
+            (self.partition, applied),
+            &write.transaction,
+        )?;
         if let Some(reason) = space.rejection(|| space::transaction_share(&write.transaction)) {
             return Err(RequestError::unavailable(reason));
         }

@@ -17,7 +17,7 @@ use atoll_core::model::objects::object::{is_version, owning_version};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::records::change::{Change, Commit};
-use atoll_core::model::records::rows::Row;
+use atoll_core::model::records::rows::{Collection, Row};
 use atoll_core::model::records::{RecordType, RowId};
 use atoll_core::model::services::{ChangeId, Effect, Event, Resolution, Selector, Value};
 use atoll_core::model::{RequestError, limits};
@@ -41,6 +41,12 @@ pub fn value_of(reader: &LiveRowReader<'_>, id: &RowId) -> Result<Option<Value>,
             .version(id.sub_key.as_ref())?;
         return Ok(version.map(Value::Object));
     }
+    if is_collection(id) {
+        let expires_at = reader
+            .marker(&id.record)?
+            .and_then(|marker| marker.expires_at(now));
+        return Ok(expires_at.map(|expires_at| Value::CollectionTtl { expires_at }));
+    }
     let row = reader.row(id)?;
     let expires_at = row.expires_at();
     Ok(match &row {
@@ -62,10 +68,7 @@ pub fn value_of(reader: &LiveRowReader<'_>, id: &RowId) -> Result<Option<Value>,
             floor: ledger.floor,
         }),
         Row::Member(_) => Some(Value::Member { expires_at }),
-        Row::Field(row) => row.visible().map(|field| Value::Field {
-            json: field.value.clone(),
-            expires_at,
-        }),
+        Row::Field(_) | Row::Score(_) => row.json().map(|json| Value::Field { json, expires_at }),
         Row::Flag(row) => Some(Value::Flag {
             enabled: row.is_enabled(),
             expires_at,
@@ -74,12 +77,17 @@ pub fn value_of(reader: &LiveRowReader<'_>, id: &RowId) -> Result<Option<Value>,
     })
 }
 
+/// Returns whether `id` names a whole collection, whose value is its TTL.
+fn is_collection(id: &RowId) -> bool {
+    id.sub_key.is_none() && Collection::for_type(id.record.record_type).is_some()
+}
+
 /// Returns whether a row can have a [`Value`].
 fn can_have_value(id: &RowId) -> bool {
     match (id.record.record_type, &id.sub_key) {
         (RecordType::Upload, _) => false,
         (RecordType::Object, Some(part)) => is_version(part),
-        (record_type, part) => record_type.has_parts() == part.is_some(),
+        (record_type, part) => record_type.has_parts() == part.is_some() || is_collection(id),
     }
 }
 
@@ -297,6 +305,7 @@ impl PageBuilder<'_> {
         let value = match (Effect::of(delta, meta.version()), resolution) {
             _ if commit.changes[index].is_redacted() => None,
             _ if !can_have_value(&row) => return Ok(None),
+            (Effect::Invisible, _) if is_collection(&row) => return Ok(None),
             (Effect::Invisible, None) => return Ok(None),
             (Effect::Replaces(value), None) => value,
             (Effect::Updates, _) | (_, Some(_)) => value_of(self.reader, &row)?,

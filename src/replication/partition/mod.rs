@@ -1,5 +1,5 @@
 //! Partitions of the local region, through which all local and remote writes pass. Each partition
-//! has a supervised `actor`, which restarts on failure. `reading` serves reads from the rows, and
+//! has a supervised `actor`, which restarts on failure. `reading` and `listing` serve reads, and
 //! `fetch` requests missing commits from other regions.
 //!
 //! One entry is in flight at a time, and work that arrives in the meantime forms the next entry
@@ -19,6 +19,7 @@ mod group;
 mod handle;
 mod install;
 pub mod lifecycle_index;
+pub mod listing;
 mod mailbox;
 mod maintenance;
 mod message;

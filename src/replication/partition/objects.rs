@@ -14,13 +14,14 @@ use atoll_core::model::objects::object::{
 use atoll_core::model::partitions::partition_of;
 use atoll_core::model::records::rows::{ObjectSummary, Row, Summary};
 use atoll_core::model::records::{RecordId, RecordType, RowSource as _};
+use atoll_core::model::request::Order;
 use atoll_core::model::results::{
     ListedObject, ObjectEntry, ObjectPage, QueryResult, UploadPartView, UploadView,
 };
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ObjectRowReader, ReadError, StoredRows, scan};
 
-use crate::partition::reading::{PartitionFilter, scan_names};
+use crate::partition::listing::{PartitionFilter, scan_names};
 use crate::partition::search::{CandidateSource, Searcher};
 
 /// Executes a query on the objects of a bucket. A search scans the bucket: use [`Searcher::run`] to
@@ -246,35 +247,40 @@ impl Lister<'_> {
                 Some(skip_past) => NameKey::range_after_prefix(&requested, &skip_past),
                 None => NameKey::range(&requested),
             };
-            scan_names(self.store, range, self.filter, |record, value| {
-                if page.entries.len() == listing.limit {
-                    page.next = page.entries.last().map(|last| last.position.clone());
-                    return Ok(ControlFlow::Break(()));
-                }
-                let name = record.key.as_str();
-                if let Some(common) = listing.common_prefix(name) {
+            scan_names(
+                self.store,
+                (range, Order::Ascending),
+                self.filter,
+                |record, value| {
+                    if page.entries.len() == listing.limit {
+                        page.next = page.entries.last().map(|last| last.position.clone());
+                        return Ok(ControlFlow::Break(()));
+                    }
+                    let name = record.key.as_str();
+                    if let Some(common) = listing.common_prefix(name) {
+                        page.entries.push(ObjectEntry {
+                            position: ObjectPosition::after(common),
+                            item: ListedObject::CommonPrefix,
+                        });
+                        skip_past = Some(common.to_owned());
+                        return Ok(ControlFlow::Break(()));
+                    }
                     page.entries.push(ObjectEntry {
-                        position: ObjectPosition::after(common),
-                        item: ListedObject::CommonPrefix,
+                        position: ObjectPosition::after(name),
+                        item: match values::decode_summary(value)? {
+                            Summary::Object(summary) => ListedObject::Version {
+                                summary,
+                                is_current: true,
+                            },
+                            _ => ListedObject::Upload {
+                                initiated: None,
+                                class: StorageClass::Standard,
+                            },
+                        },
                     });
-                    skip_past = Some(common.to_owned());
-                    return Ok(ControlFlow::Break(()));
-                }
-                page.entries.push(ObjectEntry {
-                    position: ObjectPosition::after(name),
-                    item: match values::decode_summary(value)? {
-                        Summary::Object(summary) => ListedObject::Version {
-                            summary,
-                            is_current: true,
-                        },
-                        _ => ListedObject::Upload {
-                            initiated: None,
-                            class: StorageClass::Standard,
-                        },
-                    },
-                });
-                Ok(ControlFlow::Continue(()))
-            })?;
+                    Ok(ControlFlow::Continue(()))
+                },
+            )?;
             if skip_past.is_none() {
                 return Ok(page);
             }

@@ -1,35 +1,35 @@
-//! Reads from the applied state: point reads, set members, map fields and listings.
+//! Reads from the applied state: single rows, several rows, and parts of collections.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::{KeyRange, Listing, NameKey, RowKey};
+use atoll_core::format::keys::{KeyRange, RowKey, ScoreKeys};
 use atoll_core::format::values;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
-use atoll_core::model::partitions::{PartitionSet, after_hash_tag, partition_of};
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::records::rows::{Collection, DropMarker, Row, Summary};
-use atoll_core::model::records::{RecordId, RowId, RowSource as _};
-use atoll_core::model::request::PageRequest;
-use atoll_core::model::results::{FieldPage, ListedKey, ListingPage, MemberPage};
+use atoll_core::model::records::{RecordId, RecordType, RowId, RowSource as _};
+use atoll_core::model::request::{NameRange, Order, ScoreRange, Selection};
+use atoll_core::model::results::{CollectionEntry, CollectionPage};
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::{Family, Store};
-use atoll_storage::partition::{ReadError, StoredRows, scan};
+use atoll_storage::partition::{ReadError, StoredRows, get_each, scan, scan_in_order};
 
 /// Scans `range` into a page and returns the items and whether more remain. `decode` converts each
 /// entry to an item and its size in bytes, or returns `None` to skip it.
 pub(super) fn page<T>(
     store: &dyn Store,
     family: Family,
-    range: &KeyRange,
+    (range, order): (&KeyRange, Order),
     limit: usize,
     mut decode: impl FnMut(&[u8], &[u8]) -> Result<Option<(T, usize)>, ReadError>,
 ) -> Result<(Vec<T>, bool), RequestError> {
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut is_truncated = false;
-    scan(store, family, range, |key, value| {
+    scan_in_order(store, family, range, order, |key, value| {
         let Some((next, size)) = decode(key, value)? else {
             return Ok(ControlFlow::Continue(()));
         };
@@ -45,11 +45,7 @@ pub(super) fn page<T>(
     Ok((found, is_truncated))
 }
 
-/// Number of bytes after which a listing stops counting the visible parts of a set or map with
-/// TTLs, and assumes that the remaining parts have not expired. Covers about 1,000 members.
-const COUNTED_BYTES_MAX: usize = 64 * 1024;
-
-/// Maximum attempts to read a set or map whose drop marker keeps changing.
+/// Maximum attempts to read a collection whose drop marker keeps changing.
 const READ_ATTEMPTS_MAX: usize = 16;
 
 /// Reads the rows of one partition, without expired and dropped values.
@@ -59,20 +55,21 @@ pub struct LiveRowReader<'a> {
     pub now: WallTime,
 }
 
-/// Member or field names with their values, their expiration times, and the next page's cursor.
-type Parts<T> = (Vec<(String, T)>, BTreeMap<String, WallTime>, Option<String>);
-
 impl LiveRowReader<'_> {
-    fn stored(&self, id: &RowId) -> Result<Option<Row>, ReadError> {
-        let rows = StoredRows {
+    fn stored(&self) -> StoredRows<'_> {
+        StoredRows {
             store: self.store,
             partition: self.partition,
-        };
-        rows.row(id)
+        }
     }
 
-    /// Calls `read` with the drop marker of a set or map. The marker and the other rows are not
-    /// read atomically, so `read` is repeated if the marker has changed in the meantime.
+    /// Reads the drop marker and the TTL of a collection.
+    pub(super) fn marker(&self, record: &RecordId) -> Result<Option<DropMarker>, ReadError> {
+        Ok(DropMarker::from_row(self.stored().row(&record.clone().row())?))
+    }
+
+    /// Calls `read` with the drop marker of a collection. The marker and the other rows are not
+    /// read atomically, so `read` is repeated if the marker hides other values afterward.
     fn with_marker<T>(
         &self,
         record: &RecordId,
@@ -81,12 +78,11 @@ impl LiveRowReader<'_> {
         if Collection::for_type(record.record_type).is_none() {
             return read(None);
         }
-        let id = record.clone().row();
-        let mut marker = DropMarker::from_row(self.stored(&id)?);
+        let mut marker = self.marker(record)?;
         for _ in 0..READ_ATTEMPTS_MAX {
             let result = read(marker.as_ref())?;
-            let before = std::mem::replace(&mut marker, DropMarker::from_row(self.stored(&id)?));
-            if before == marker {
+            let before = std::mem::replace(&mut marker, self.marker(record)?);
+            if DropMarker::hide_same_values([before.as_ref(), marker.as_ref()], self.now) {
                 return Ok(result);
             }
         }
@@ -99,226 +95,215 @@ impl LiveRowReader<'_> {
     /// Reads one row. A row that was never written is returned as empty.
     pub fn row(&self, id: &RowId) -> Result<Row, RequestError> {
         self.with_marker(&id.record, |marker| {
-            let row = self
-                .stored(id)?
-                .unwrap_or_else(|| Row::empty(id.record.record_type));
-            if let Cow::Owned(visible) = row.visible_at(self.now, marker) {
-                return Ok(visible);
-            }
-            Ok(row)
+            let stored = self.stored().row(id)?;
+            Ok(visible_row(id, stored, self.now, marker))
         })
     }
 
-    /// Reads a page of a set or map. `value_of` returns a visible row's value and its size.
-    fn parts<T>(
+    /// Reads a page or the size of a set, map or sorted set.
+    pub fn collection(
         &self,
         record: &RecordId,
-        request: &PageRequest,
-        value_of: impl Fn(&Row) -> Option<(T, usize)>,
-    ) -> Result<Parts<T>, RequestError> {
-        let range = RowKey::parts_range(self.partition, record, request.after.as_deref());
-        let (parts, is_truncated) = self.with_marker(record, |marker| {
-            page(self.store, Family::Rows, &range, request.limit, |key, value| {
+        selection: &Selection,
+    ) -> Result<CollectionPage, RequestError> {
+        self.with_marker(record, |marker| {
+            let mut page = match selection {
+                Selection::Size => CollectionPage {
+                    size: Some(self.size(record, marker, usize::MAX)?),
+                    ..CollectionPage::default()
+                },
+                _ if marker.is_some_and(|marker| marker.has_expired(self.now)) => CollectionPage::default(),
+                Selection::Names(names) => self.by_name(record, names, marker)?,
+                Selection::Scores(scores) => self.by_score(record, scores, marker)?,
+            };
+            page.expires_at = marker.and_then(|marker| marker.expires_at(self.now));
+            Ok(page)
+        })
+    }
+
+    fn by_name(
+        &self,
+        record: &RecordId,
+        names: &NameRange,
+        marker: Option<&DropMarker>,
+    ) -> Result<CollectionPage, RequestError> {
+        let range = RowKey::parts_within(self.partition, record, names);
+        let scanned = (&range, names.order);
+        let (entries, is_truncated) = page(
+            self.store,
+            Family::Rows,
+            scanned,
+            names.page.limit,
+            |key, value| {
                 let row = values::decode_row(record.record_type, value)?;
                 let row = row.visible_at(self.now, marker);
-                let Some((value, size)) = value_of(&row) else {
+                if !row.has_value() {
+                    return Ok(None);
+                }
+                let entry = entry_of(RowKey::part_of(self.partition, record, key)?, &row);
+                let size = entry.json.len();
+                Ok(Some((entry, size)))
+            },
+        )?;
+        let last = entries.last().filter(|_| is_truncated);
+        Ok(CollectionPage {
+            next: last.map(|last| last.name.clone()),
+            entries,
+            ..CollectionPage::default()
+        })
+    }
+
+    /// Reads a page of a sorted set with one seek in the score index.
+    fn by_score(
+        &self,
+        record: &RecordId,
+        scores: &ScoreRange,
+        marker: Option<&DropMarker>,
+    ) -> Result<CollectionPage, RequestError> {
+        let keys = ScoreKeys::new(self.partition, record);
+        let range = keys.range(scores);
+        let scanned = (&range, scores.order);
+        let (mut found, is_truncated) =
+            page(self.store, Family::Search, scanned, scores.limit, |key, value| {
+                let row = values::decode_row(RecordType::SortedSet, value)?;
+                let row = row.visible_at(self.now, marker);
+                let Some(score) = row.score().filter(|score| scores.contains(*score)) else {
                     return Ok(None);
                 };
-                let name = RowKey::part_of(self.partition, record, key)?;
-                Ok(Some(((name, value, row.expires_at()), size)))
-            })
-        })?;
-        let next = parts
-            .last()
-            .filter(|_| is_truncated)
-            .map(|(name, ..)| name.clone());
-        let expirations = parts
-            .iter()
-            .filter_map(|(name, _, at)| at.map(|at| (name.clone(), at)))
-            .collect();
-        let parts = parts.into_iter().map(|(name, value, _)| (name, value));
-        Ok((parts.collect(), expirations, next))
-    }
-
-    pub fn members(&self, record: &RecordId, request: &PageRequest) -> Result<MemberPage, RequestError> {
-        let (members, expirations, next) =
-            self.parts(record, request, |row| row.has_value().then_some(((), 0)))?;
-        let members = members.into_iter().map(|(member, ())| member).collect();
-        Ok(MemberPage {
-            members,
-            expirations,
+                let position = keys.decode(key)?;
+                let entry = entry_of(position.member.clone(), &row);
+                Ok(Some(((position, score, entry), 0)))
+            })?;
+        let last = found.last().filter(|_| is_truncated);
+        let next = last.map(|(position, ..)| position.to_string());
+        // After a race, part of a score can be expired or dropped. The index ranks such a member by
+        // its stored score until that part is purged.
+        found.sort_by(|(_, left, _), (_, right, _)| {
+            let ascending = left.to_f64().total_cmp(&right.to_f64());
+            scores.order.apply(ascending)
+        });
+        Ok(CollectionPage {
+            entries: found.into_iter().map(|(.., entry)| entry).collect(),
             next,
+            ..CollectionPage::default()
         })
     }
 
-    pub fn fields(&self, record: &RecordId, request: &PageRequest) -> Result<FieldPage, RequestError> {
-        let (fields, expirations, next) = self.parts(record, request, |row| match row {
-            Row::Field(row) => row
-                .visible()
-                .map(|visible| (visible.value.clone(), visible.value.len())),
-            _ => None,
+    /// Returns the number of visible members or fields, which takes constant time unless some have
+    /// a TTL or were dropped. After reading `bytes_max` bytes of rows, assumes that no further
+    /// member has expired.
+    fn size(
+        &self,
+        record: &RecordId,
+        marker: Option<&DropMarker>,
+        bytes_max: usize,
+    ) -> Result<u64, ReadError> {
+        let (stored, transient) = match self.stored().summary(record)? {
+            Some(Summary::Parts { count }) => (count, 0),
+            Some(Summary::Transient { count, transient }) => (count, transient),
+            _ => (0, 0),
+        };
+        if marker.is_some_and(|marker| marker.has_expired(self.now)) {
+            return Ok(0);
+        }
+        let has_drops = marker.is_some_and(|marker| marker.hides_values(self.now));
+        if !has_drops && transient == u64::from(marker.is_some()) {
+            return Ok(stored);
+        }
+        let mut size = 0;
+        let mut unread = stored;
+        let mut bytes = 0;
+        let range = RowKey::parts_range(self.partition, record, None);
+        scan(self.store, Family::Rows, &range, |key, value| {
+            if size > 0 && !has_drops && bytes >= bytes_max {
+                size += unread;
+                return Ok(ControlFlow::Break(()));
+            }
+            let row = values::decode_row(record.record_type, value)?;
+            size += u64::from(row.visible_at(self.now, marker).has_value());
+            unread = unread.saturating_sub(row.has_value().into());
+            bytes += key.len() + value.len();
+            Ok(ControlFlow::Continue(()))
         })?;
-        Ok(FieldPage {
-            fields,
-            expirations,
-            next,
-        })
+        Ok(size)
     }
 
-    /// Returns the size to list for a record with a [`Summary::Transient`] of `stored` parts, or
-    /// `None` if nothing in the record is visible.
-    fn visible_size(&self, record: &RecordId, stored: u64) -> Result<Option<u64>, RequestError> {
+    /// Returns the size to list for a record with a [`Summary::Transient`], or `None` if nothing in
+    /// the record is visible. `bytes_max` limits the counting, as in [`Self::size`].
+    pub(super) fn listed_size(
+        &self,
+        record: &RecordId,
+        bytes_max: usize,
+    ) -> Result<Option<u64>, RequestError> {
         if !record.record_type.has_parts() {
             return Ok(self.row(&record.clone().row())?.has_value().then_some(0));
         }
-        let range = RowKey::parts_range(self.partition, record, None);
-        self.with_marker(record, |marker| {
-            let mut size = 0;
-            let mut unread = stored;
-            let mut bytes = 0;
-            scan(self.store, Family::Rows, &range, |key, value| {
-                if size > 0 && marker.is_none() && bytes >= COUNTED_BYTES_MAX {
-                    size += unread;
-                    return Ok(ControlFlow::Break(()));
-                }
-                let row = values::decode_row(record.record_type, value)?;
-                size += u64::from(row.visible_at(self.now, marker).has_value());
-                unread = unread.saturating_sub(1);
-                bytes += key.len() + value.len();
-                Ok(ControlFlow::Continue(()))
-            })?;
-            Ok((size > 0).then_some(size))
-        })
+        let size = self.with_marker(record, |marker| Ok(self.size(record, marker, bytes_max)?))?;
+        Ok((size > 0).then_some(size))
     }
 }
 
-/// Restricts a scan to a subset of the partitions. Used for data that is not keyed by partition,
-/// such as the listing index.
-#[derive(Debug, Clone, Copy)]
-pub struct PartitionFilter {
-    pub partitions: PartitionSet,
-    pub count: PartitionCount,
-}
-
-impl PartitionFilter {
-    pub fn contains(&self, record: &RecordId) -> bool {
-        let partition = partition_of(&record.namespace, &record.key, self.count);
-        self.partitions.contains(partition)
+fn entry_of(name: String, visible: &Row) -> CollectionEntry {
+    CollectionEntry {
+        name,
+        json: visible.json().unwrap_or_default(),
+        expires_at: visible.expires_at(),
     }
 }
 
-/// Number of consecutive excluded keys after which a scan seeks past their hash tag. A seek costs
-/// about as much as reading this many keys.
-const EXCLUDED_KEYS_PER_SEEK: usize = 16;
+fn visible_row(id: &RowId, stored: Option<Row>, now: WallTime, marker: Option<&DropMarker>) -> Row {
+    let row = stored.unwrap_or_else(|| Row::empty(id.record.record_type));
+    match row.visible_at(now, marker) {
+        Cow::Owned(visible) => visible,
+        Cow::Borrowed(_) => row,
+    }
+}
 
-/// Visits the entries of the listing index in `range` that pass `filter`.
+/// Reads rows of any partitions from one consistent view, without expired and dropped values. A row
+/// that was never written is returned as empty.
 ///
-/// Keys that are equal through the end of their hash tag share a partition. The scan seeks past a
-/// run of such keys in an excluded partition, because the run can be much longer than a page.
-pub(super) fn scan_names(
+/// Stops before the row at which the total size exceeds [`limits::LISTING_BYTES_MAX`], unless that
+/// row is the first. The result is then shorter than `ids`.
+pub fn rows(
     store: &dyn Store,
-    mut range: KeyRange,
-    filter: Option<PartitionFilter>,
-    mut visit: impl FnMut(RecordId, &[u8]) -> Result<ControlFlow<()>, ReadError>,
-) -> Result<(), ReadError> {
-    loop {
-        let mut excluded = 0;
-        let mut resume_at = None;
-        scan(store, Family::Names, &range, |key, value| {
-            let NameKey(record) = NameKey::decode(key)?;
-            if filter.as_ref().is_none_or(|filter| filter.contains(&record)) {
-                excluded = 0;
-                return visit(record, value);
-            }
-            excluded += 1;
-            if excluded >= EXCLUDED_KEYS_PER_SEEK
-                && let Some(suffix) = after_hash_tag(record.key.as_str())
-            {
-                let shared = &key[..key.len() - suffix.len()];
-                resume_at = Some(KeyRange::from_prefix(shared.to_vec()).to);
-                return Ok(ControlFlow::Break(()));
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        match resume_at {
-            Some(from) if from < range.to => range.from = from,
-            _ => return Ok(()),
-        }
-    }
-}
-
-/// Lists the keys of the records of one type that have neither expired nor been dropped.
-pub fn list(
-    store: &dyn Store,
-    listing: &Listing<'_>,
-    limit: usize,
-    now: WallTime,
+    ids: &[RowId],
     count: PartitionCount,
-    filter: Option<PartitionFilter>,
-) -> Result<ListingPage, RequestError> {
-    let mut keys = Vec::new();
-    let mut range = NameKey::range(listing);
-    loop {
-        let mut entries: Vec<(ListedKey, Option<RecordId>)> = Vec::new();
-        let mut is_truncated = false;
-        let wanted = limit - keys.len();
-        scan_names(store, range, filter, |record, value| {
-            let summary = values::decode_summary(value)?;
-            let is_transient = matches!(summary, Summary::Transient { .. });
-            let Some(listed) = listed_key(&record, summary, now) else {
-                return Ok(ControlFlow::Continue(()));
-            };
-            if entries.len() == wanted {
-                is_truncated = true;
-                return Ok(ControlFlow::Break(()));
-            }
-            entries.push((listed, is_transient.then_some(record)));
-            Ok(ControlFlow::Continue(()))
-        })?;
-        let last = entries.last().map(|(listed, _)| listed.key.clone());
-        let next = last.filter(|_| is_truncated);
-        // Rows are read after the scan, because a visitor must not access the store.
-        for (mut listed, transient) in entries {
-            if let Some(record) = transient {
-                let partition = partition_of(&record.namespace, &record.key, count);
-                let reader = LiveRowReader {
-                    store,
-                    partition,
-                    now,
-                };
-                match reader.visible_size(&record, listed.size)? {
-                    Some(size) => listed.size = size,
-                    None => continue,
-                }
-            }
-            keys.push(listed);
+    now: WallTime,
+) -> Result<Vec<Row>, ReadError> {
+    // The key of each row, preceded by the key of its drop marker if it can have one.
+    let mut keys = Vec::with_capacity(ids.len());
+    for id in ids {
+        let partition = partition_of(&id.record.namespace, &id.record.key, count);
+        if id.sub_key.is_some() {
+            keys.push(RowKey::encode(partition, &id.record.clone().row()));
         }
-        if next.is_none() || keys.len() == limit {
-            return Ok(ListingPage { keys, next });
-        }
-        let after = next.as_deref();
-        range = NameKey::range(&Listing { after, ..*listing });
+        keys.push(RowKey::encode(partition, id));
     }
-}
-
-/// Converts an entry of the listing index. Returns `None` for an expired register.
-fn listed_key(record: &RecordId, summary: Summary, now: WallTime) -> Option<ListedKey> {
-    let (size, content_type, version) = match summary {
-        Summary::Register(versions) => {
-            let visible = versions.into_iter().find(|version| !version.is_expired(now))?;
-            (
-                visible.size_bytes,
-                Some(visible.content_type),
-                Some(visible.version),
-            )
+    let mut stored = BTreeMap::new();
+    let mut bytes = 0;
+    let mut first_unread = None;
+    get_each(store, Family::Rows, &keys, |key, value| {
+        bytes += value.len();
+        if bytes > limits::LISTING_BYTES_MAX && !stored.is_empty() {
+            first_unread = Some(key.to_vec());
+            return Ok(ControlFlow::Break(()));
         }
-        Summary::Parts { count } | Summary::Transient { count, .. } => (count, None, None),
-        Summary::Object(current) => (current.size, None, Some(current.version)),
-    };
-    Some(ListedKey {
-        key: record.key.as_str().to_owned(),
-        size,
-        content_type,
-        version,
-    })
+        stored.insert(key.to_vec(), value.to_vec());
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let mut keys = keys.iter().take_while(|key| Some(*key) != first_unread.as_ref());
+    let mut rows = Vec::with_capacity(ids.len());
+    for id in ids {
+        let marker_key = id.sub_key.as_ref().and_then(|_| keys.next());
+        let Some(key) = keys.next() else { break };
+        let decode = |key: &Vec<u8>| {
+            let value = stored.get(key);
+            value
+                .map(|value| values::decode_row(id.record.record_type, value))
+                .transpose()
+        };
+        let marker = DropMarker::from_row(marker_key.map(decode).transpose()?.flatten());
+        rows.push(visible_row(id, decode(key)?, now, marker.as_ref()));
+    }
+    Ok(rows)
 }

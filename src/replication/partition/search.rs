@@ -20,7 +20,7 @@ use atoll_core::model::records::{RecordId, RecordType};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ObjectRowReader, ReadError, StoredRows, scan};
 
-use crate::partition::reading::PartitionFilter;
+use crate::partition::listing::PartitionFilter;
 
 /// Number of rejected candidates at which each round ends. The last round ends the page, after
 /// roughly 200 ms of work.

@@ -118,6 +118,7 @@ fn is_deleting_operation(operation: &Operation) -> bool {
 Operation::Import { change, .. } => matches!(**change, ImportChange::Exclude | ImportChange::Prune { .. }),
         Operation::UpdateSet { add, .. } => add.is_empty(),
         Operation::UpdateMap { set, .. } => set.is_empty(),
+        Operation::UpdateFields(_, update) => update.only_removes(),
         Operation::UpdateUpload { set, .. } => set.is_empty(),
         Operation::PutObject { version, .. } => version.is_delete_marker,
         _ => false,

@@ -39,7 +39,7 @@ pub enum Family {
     Chunks,
     /// Chunk references held by this node's rows and manifests.
     References,
-    /// Search indexes of buckets. See `core/format/keys/search.rs`.
+    /// Indexes of buckets and sorted sets. See `search.rs` and `scores.rs` in `core/format/keys`.
     Search,
     /// The pack catalog, which belongs to the system partition. See `core/format/keys/packs.rs`.
     Packs,
@@ -305,11 +305,37 @@ pub trait Store: Send + Sync + 'static {
     /// Same as [`Store::get`].
     fn scan(&self, family: Family, from: &[u8], to: &[u8], visit: Visit<'_>) -> Result<(), StoreError>;
 
+    /// Like [`Store::scan`], but visits the keys in descending order.
+    ///
+    /// # Errors
+    /// Same as [`Store::get`].
+    fn scan_reverse(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), StoreError>;
+
+    /// Visits the keys in `keys` that exist, in that order and in one consistent view, until `visit`
+    /// breaks.
+    ///
+    /// # Errors
+    /// Same as [`Store::get`].
+    fn get_each(&self, family: Family, keys: &[Vec<u8>], visit: Visit<'_>) -> Result<(), StoreError>;
+
     /// Returns the last key in `from <= key < to` and its value.
     ///
     /// # Errors
     /// Same as [`Store::get`].
-    fn last(&self, family: Family, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, StoreError>;
+    fn last(&self, family: Family, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, StoreError> {
+        let mut last = None;
+        self.scan_reverse(family, from, to, &mut |key, value| {
+            last = Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            ControlFlow::Break(())
+        })?;
+        Ok(last)
+    }
 
     /// Opens a view that contains every completed write and no write that starts later.
     ///

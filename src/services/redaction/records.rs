@@ -88,20 +88,13 @@ impl ErasureRecords {
 
     /// Reads the pending erasures from this node's replica.
     pub fn pending(&self) -> Result<Pending, ReadError> {
-        let mut pending = Pending::default();
-        for (id, part) in PENDING_ERASURES.all(self.database.store.as_ref())? {
-            let current = pending.erasures.last_mut().filter(|erasure| erasure.id == id);
-            match (part, current) {
-                (ErasurePart::Job(job), _) => {
-                    pending
-                        .erasures
-                        .push(PendingErasure::new(id, job, self.identity.partitions));
-                }
-                (part, Some(erasure)) => erasure.add(part),
-                (part, None) => pending.obsolete.push(erasure_part_record(id, &part)),
-            }
-        }
-        Ok(pending)
+        let parts = PENDING_ERASURES.all(self.database.store.as_ref())?;
+        let (erasures, orphans) = PendingErasure::assemble(parts, self.identity.partitions);
+        let obsolete = orphans.iter().map(|(id, part)| erasure_part_record(*id, part));
+        Ok(Pending {
+            erasures,
+            obsolete: obsolete.collect(),
+        })
     }
 
     /// Reads the pending and completed erasures from this node's replica, without repeats.

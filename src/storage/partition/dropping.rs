@@ -13,7 +13,9 @@
 
 use atoll_core::format::keys::raft::{self, RaftEntryKey};
 use atoll_core::format::keys::staging::Staged;
-use atoll_core::format::keys::{ChunkQueue, ConflictLogKey, NameKey, RowKey, lifecycle, purge, search};
+use atoll_core::format::keys::{
+    ChunkQueue, ConflictLogKey, NameKey, RowKey, ScoreKeys, lifecycle, purge, search,
+};
 use atoll_core::format::raft::{
     StoredDrop, StoredLogId, StoredVote, decode_drop, decode_entry, decode_log_id, decode_vote, encode_drop,
     encode_vote,
@@ -137,8 +139,10 @@ impl Removal {
         for range in purge::partition_ranges(self.partition) {
             set.delete_range(Family::Meta, &range.from, &range.to);
         }
-        let indexes = lifecycle::partition_range(self.partition);
-        set.delete_range(Family::Search, &indexes.from, &indexes.to);
+        let lifecycle = lifecycle::partition_range(self.partition);
+        for index in [lifecycle, ScoreKeys::partition_range(self.partition)] {
+            set.delete_range(Family::Search, &index.from, &index.to);
+        }
         // This also deletes the join-in-progress marker.
         remove_staged(&mut set, self.partition, Staged::Rows);
         set

@@ -104,7 +104,7 @@ pub fn erasable_conflicts(
     Ok((set, rest_of(range, next)))
 }
 
-/// Returns a batch of a partition's idempotency records that hold the value of a counter, belong to
+/// Returns a batch of a partition's idempotency records that hold an incremented value, belong to
 /// `namespace`, and were created no later than `until`.
 pub fn erasable_outcomes(
     store: &dyn Store,
@@ -123,7 +123,12 @@ pub fn erasable_outcomes(
                 let record = decode_record(value)?;
                 let mut results = record.outcome.iter().flatten();
                 if record.at <= until
-                    && results.any(|result| matches!(result.effect, WriteEffect::Counter { .. }))
+                    && results.any(|result| {
+                        matches!(
+                            result.effect,
+                            WriteEffect::Counter { .. } | WriteEffect::Incremented { .. }
+                        )
+                    })
                 {
                     found.push((record.at, scope));
                 }

@@ -53,7 +53,9 @@ impl LogTail<'_> {
         if let found @ Some(_) = read_value(self.store, Family::LogSeqs, &key, decode_log_index)? {
             return Ok(found);
         }
-        let from = self.seq_key(replica, seq.saturating_sub(limits::COMMIT_CHANGES_MAX as u64));
+        // Restarts of expired collections can double the number of changes in a commit.
+        let changes_max = 2 * limits::COMMIT_CHANGES_MAX as u64;
+        let from = self.seq_key(replica, seq.saturating_sub(changes_max));
         let Some((_, index)) = self.store.last(Family::LogSeqs, &from, &key)? else {
             return Ok(None);
         };

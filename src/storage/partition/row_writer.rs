@@ -1,10 +1,10 @@
 //! Writes the rows that an entry changes, together with their chunk references, digest leaves,
-//! listing entries, purge index entries and namespace usage.
+//! index entries and namespace usage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_core::format::keys::digest::{DigestKey, encode_sum};
-use atoll_core::format::keys::{ChunkQueue, NameKey, RowKey, UsageKey};
+use atoll_core::format::keys::{ChunkQueue, NameKey, RowKey, ScoreKeys, UsageKey};
 use atoll_core::format::values;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::namespaces::usage::{Growth, NamespaceUsage, Usage, UsageChanges};
@@ -82,6 +82,7 @@ impl<'a> RowWriter<'a> {
             let encoded = after.as_ref().map(values::encode_row);
             if !is_repaired {
                 self.put_purge_entries(id, before.as_ref(), after.as_ref());
+                self.put_score_entry(id, [before.as_ref(), after.as_ref()], encoded.as_deref());
                 let growth = Growth::for_row(id, before.as_ref(), after.as_ref());
                 self.usage.record(&id.record.namespace, growth);
                 let before = before.as_ref().map(values::encode_row);
@@ -123,6 +124,17 @@ impl<'a> RowWriter<'a> {
         let [before, after] = [before, after].map(|row| PurgeEntries::for_row(self.partition, id, row));
         after.write(self.writes, &before);
         *self.tombstones = self.tombstones.plus(after.tombstones).minus(before.tombstones);
+    }
+
+    /// Moves the entry of a sorted set member in the score index. `encoded` is the new row.
+    fn put_score_entry(&mut self, id: &RowId, rows: [Option<&Row>; 2], encoded: Option<&[u8]>) {
+        let [before, after] = rows.map(|row| ScoreKeys::for_row(self.partition, id, row));
+        if let Some(key) = before.filter(|before| Some(before) != after.as_ref()) {
+            self.writes.delete(Family::Search, &key);
+        }
+        if let (Some(key), Some(encoded)) = (after, encoded) {
+            self.writes.put(Family::Search, &key, encoded);
+        }
     }
 
     /// Writes the changed entries of the listing index. An entry moves to a different key when its

@@ -8,9 +8,10 @@ use atoll_core::format::values;
 use atoll_core::model::ids::{PartitionId, SubKey};
 use atoll_core::model::records::rows::{Row, Summary};
 use atoll_core::model::records::{RecordId, RowId, RowSource};
+use atoll_core::model::request::Order;
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::error_chain;
-use atoll_runtime::env::store::{Family, Page, PageBuilder, Store, StoreError, StoreView};
+use atoll_runtime::env::store::{Family, Page, PageBuilder, Store, StoreError, StoreView, Visit};
 use bytes::Bytes;
 
 #[derive(Debug, thiserror::Error)]
@@ -43,10 +44,41 @@ pub fn scan(
     store: &dyn Store,
     family: Family,
     range: &KeyRange,
+    visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, ReadError>,
+) -> Result<(), ReadError> {
+    scan_in_order(store, family, range, Order::Ascending, visit)
+}
+
+/// Like [`scan`], in either direction.
+pub fn scan_in_order(
+    store: &dyn Store,
+    family: Family,
+    KeyRange { from, to }: &KeyRange,
+    order: Order,
+    visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, ReadError>,
+) -> Result<(), ReadError> {
+    until_error(visit, |visit| match order {
+        Order::Ascending => store.scan(family, from, to, visit),
+        Order::Descending => store.scan_reverse(family, from, to, visit),
+    })
+}
+
+/// Like [`Store::get_each`], but with a fallible visitor. Stops at the first error.
+pub fn get_each(
+    store: &dyn Store,
+    family: Family,
+    keys: &[Vec<u8>],
+    visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, ReadError>,
+) -> Result<(), ReadError> {
+    until_error(visit, |visit| store.get_each(family, keys, visit))
+}
+
+fn until_error(
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, ReadError>,
+    read: impl FnOnce(Visit<'_>) -> Result<(), StoreError>,
 ) -> Result<(), ReadError> {
     let mut failure = None;
-    store.scan(family, &range.from, &range.to, &mut |key, value| {
+    read(&mut |key, value| {
         visit(key, value).unwrap_or_else(|error| {
             failure = Some(error);
             ControlFlow::Break(())

@@ -13,7 +13,7 @@
 //! them.
 
 use atoll_core::format::keys::staging::Staged;
-use atoll_core::format::keys::{ChunkQueue, Referrer, RowKey, raft};
+use atoll_core::format::keys::{ChunkQueue, Referrer, RowKey, ScoreKeys, raft};
 use atoll_core::format::snapshot::Section;
 use atoll_core::format::values::decode_row;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
@@ -90,6 +90,9 @@ pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), S
             let id = RowKey::decode(&record.key)?.row;
             let row = decode_row(id.record.record_type, &record.value).ok();
             PurgeEntries::for_row(partition, &id, row.as_ref()).write(&mut set, &PurgeEntries::default());
+            if let Some(key) = ScoreKeys::for_row(partition, &id, row.as_ref()) {
+                set.put(Family::Search, &key, &record.value);
+            }
             for chunk in update_references(&mut set, partition, &record.key, None, row.as_ref(), inbox) {
                 set.delete(Family::References, &reference_key(chunk, Referrer::Unreferenced));
             }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use atoll_core::format::keys::confidential;
 use atoll_core::inject_bug;
+use atoll_core::model::request::Order;
 use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{Family, StoreError, Visit};
 use bytes::Bytes;
@@ -160,6 +161,7 @@ impl Codec {
         &self,
         family: Family,
         mut iterator: DBRawIterator<'_>,
+        order: Order,
         visit: Visit<'_>,
     ) -> Result<(), StoreError> {
         while let Some((key, value)) = iterator.item() {
@@ -170,7 +172,10 @@ impl Codec {
             if visit(&key, &self.decode_value(family, &key, value)?).is_break() {
                 return Ok(());
             }
-            iterator.next();
+            match order {
+                Order::Ascending => iterator.next(),
+                Order::Descending => iterator.prev(),
+            }
         }
         // An iterator also stops on an error, so check its status.
         let status = iterator.status();

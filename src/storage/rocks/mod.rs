@@ -24,7 +24,6 @@ mod stalls;
 pub mod test_kit;
 mod view;
 
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -32,6 +31,7 @@ use std::time::{Duration, Instant};
 
 use atoll_core::format::keys::KeyRange;
 use atoll_core::model::limits;
+use atoll_core::model::request::Order;
 use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{
     DiskSpace, Durability, Family, ReserveShare, Store, StoreError, StoreView, Update, Visit, WriteSet,
@@ -382,12 +382,18 @@ impl Store for RocksStore {
         options.set_iterate_upper_bound(codec.encode_key(family, to));
         let mut iterator = db.raw_iterator_cf_opt(handle(&db, family), options);
         iterator.seek(codec.encode_key(family, from));
-        codec.visit_entries(family, iterator, visit)
+        codec.visit_entries(family, iterator, Order::Ascending, visit)
     }
 
-    fn last(&self, family: Family, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, StoreError> {
+    fn scan_reverse(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), StoreError> {
         if from >= to {
-            return Ok(None);
+            return Ok(());
         }
         let db = self.engine()?;
         let codec = &self.resources.codec;
@@ -396,12 +402,25 @@ impl Store for RocksStore {
         options.set_iterate_upper_bound(codec.encode_key(family, to));
         let mut iterator = db.raw_iterator_cf_opt(handle(&db, family), options);
         iterator.seek_to_last();
-        let mut last = None;
-        codec.visit_entries(family, iterator, &mut |key, value| {
-            last = Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            ControlFlow::Break(())
-        })?;
-        Ok(last)
+        codec.visit_entries(family, iterator, Order::Descending, visit)
+    }
+
+    fn get_each(&self, family: Family, keys: &[Vec<u8>], visit: Visit<'_>) -> Result<(), StoreError> {
+        let db = self.engine()?;
+        let codec = &self.resources.codec;
+        let column = handle(&db, family);
+        let snapshot = db.snapshot();
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&snapshot);
+        for key in keys {
+            let read = db.get_pinned_cf_opt(column, codec.encode_key(family, key), &options);
+            if let Some(value) = codec.decode_read(family, key, read)?
+                && visit(key, &value).is_break()
+            {
+                break;
+            }
+        }
+        Ok(())
     }
 
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use atoll_core::model::limits;
+use atoll_core::model::request::Order;
 use atoll_runtime::env::blocking::lower_thread_priority;
 use atoll_runtime::env::store::{Family, Page, PageBuilder, StoreError, StoreView};
 use bytes::Bytes;
@@ -167,7 +168,9 @@ impl Reader<'_> {
             .raw_iterator_cf_opt(handle(self.db, family), options);
         iterator.seek(self.codec.encode_key(family, from));
         self.codec
-            .visit_entries(family, iterator, &mut |key, value| page.add(key, value))?;
+            .visit_entries(family, iterator, Order::Ascending, &mut |key, value| {
+                page.add(key, value)
+            })?;
         Ok(page.finish())
     }
 }

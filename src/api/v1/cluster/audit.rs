@@ -93,7 +93,7 @@ async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     })?;
     let hides_reads = query.text("reads").is_some() && !query.flag("reads")?;
     let hidden: BTreeSet<_> = routes::all()
-        .filter(|endpoint| hides_reads && !endpoint.verb.writes())
+        .filter(|endpoint| hides_reads && !endpoint.writes())
         .map(Endpoint::action)
         .collect();
     let Some(log) = api.security.audit.clone() else {

@@ -15,6 +15,7 @@ use atoll_core::model::objects::object::{
 };
 use atoll_core::model::objects::{Cause, EventType, Notification};
 use atoll_core::model::records::change::Content;
+use atoll_core::model::records::rows::{Collection, FieldUpdate};
 use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use atoll_core::model::results::ConflictView;
@@ -103,8 +104,19 @@ async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
             set: vec![(field, value)],
             remove: Vec::new(),
         },
+        (RecordType::SortedSet, Some(member), Some(score)) => {
+            let update = FieldUpdate {
+                set: vec![(member, score)],
+                ..FieldUpdate::default()
+            };
+            Operation::update_fields(Collection::SortedSet, update)
+        }
         (RecordType::Register, _, None) => Operation::DeleteRegister { context: None },
-        _ => return Err(not_restorable("it is not a register, a map field or an object")),
+        _ => {
+            return Err(not_restorable(
+                "it is not a register, a map field, a score or an object",
+            ));
+        }
     };
     restore.write(operation, None).await?;
     Ok(responses::no_content())

@@ -83,7 +83,9 @@ fn describe_value(view: &ConflictView) -> Option<(Option<String>, u64)> {
             let header = version.headers.iter().find(|(name, _)| name == "content-type");
             Some((header.map(|(_, value)| value.clone()), version.size))
         }
-        RecordType::Map => Some((Some("application/json".to_owned()), value.len() as u64)),
+        RecordType::Map | RecordType::SortedSet => {
+            Some((Some("application/json".to_owned()), value.len() as u64))
+        }
         _ => Some((view.content_type.clone(), value.len() as u64)),
     }
 }

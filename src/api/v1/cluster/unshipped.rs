@@ -10,6 +10,7 @@ use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{Incarnation, Namespace, PartitionId, RegionId, ReplicaId};
 use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
 use atoll_core::model::records::change::{Change, Commit, Content, Delta};
+use atoll_core::model::records::rows::{FieldDelta, TtlDelta};
 use atoll_core::model::records::{BoundedDelta, Version};
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::format_wall_time;
@@ -174,11 +175,39 @@ fn describe(delta: &Delta) -> Option<(&'static str, Value)> {
             BoundedDelta::Update { added, .. } => ("add", json!({"add": i64::try_from(added).ok()})),
             BoundedDelta::Remove(_) => ("delete", json!({})),
         },
+        Delta::Counter(counter) => match counter.totals() {
+            Some((increments, decrements)) => (
+                "totals",
+                json!({"increments": increments, "decrements": decrements}),
+            ),
+            None if delta.is_removal() => ("delete", json!({})),
+            None => ("expire", json!({})),
+        },
+        Delta::Field(field) => describe_field(field)?,
+        Delta::RegisterRenewal(_) => ("expire", json!({})),
+        Delta::CollectionTtl(_, ttl) => match **ttl {
+            TtlDelta::Set { .. } => ("expire", json!({})),
+            _ => return None,
+        },
         // A completed upload appears as an object.
         Delta::UploadPut { .. } | Delta::UploadRemove { .. } | Delta::Purge(_) | Delta::CounterFold(_) => {
             return None;
         }
     })
+}
+
+/// Describes a change to a map field or to a sorted set member, whose value is its score.
+fn describe_field(delta: &FieldDelta) -> Option<(&'static str, Value)> {
+    let (change, json) = match (delta.increment(), &delta.value) {
+        (Some(amount), _) => ("add", Some(amount.to_string().into())),
+        (None, Some(json)) if delta.is_assignment() => ("put", Some(json.clone())),
+        (None, None) if delta.is_assignment() => ("delete", None),
+        // A sweep or a purge.
+        _ if delta.is_removal() => return None,
+        _ => ("expire", None),
+    };
+    let value: Option<Value> = json.and_then(|json| serde_json::from_slice(&json).ok());
+    Some((change, json!({"fields": {delta.part.as_str(): value}})))
 }
 
 fn expiration(delta: &Delta) -> Option<WallTime> {
@@ -187,6 +216,13 @@ fn expiration(delta: &Delta) -> Option<WallTime> {
         Delta::MemberAddUntil { expires_at, .. }
         | Delta::FieldPutUntil { expires_at, .. }
         | Delta::FlagPutUntil { expires_at, .. } => Some(*expires_at),
+        Delta::RegisterRenewal(renewal) => renewal.content.expires_at,
+        Delta::Counter(counter) => counter.expires_at(),
+        Delta::Field(field) => field.expires_at,
+        Delta::CollectionTtl(_, ttl) => match **ttl {
+            TtlDelta::Set { expires_at, .. } => expires_at,
+            _ => None,
+        },
         _ => None,
     }
 }

@@ -5,6 +5,8 @@
 //! operation. This module parses the fields common to all operations. The module for each record
 //! type parses the type-specific fields.
 
+use std::collections::BTreeMap;
+
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::limits;
 use atoll_core::model::partitions::{are_colocated, hashed_part};
@@ -21,8 +23,9 @@ use crate::endpoints::{Endpoint, EngineChoice, Handler, RECLAIM, Verb, json};
 use crate::http_request::HttpRequest;
 use crate::problem::Problem;
 use crate::reveals::Reveals;
-use crate::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed, expiration};
-use crate::v1::data::{self, preconditions, siblings};
+use crate::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed};
+use crate::v1::data::values::raw_number;
+use crate::v1::data::{self, expiration, preconditions, siblings};
 use crate::{body, headers, responses};
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
@@ -60,7 +63,8 @@ struct BatchOperation {
     #[schema(example = "counter")]
     r#type: String,
     /// The operation: `put` or `delete` for a register, `add` or `delete` for a counter, `update`
-    /// or `delete` for a set or map, and so on.
+    /// or `delete` for a set, map or sorted set, and so on. `expire` sets the TTL to `ttl_seconds`, or
+    /// removes it if that is null, and takes `member` or `field` to address part of a collection.
     #[schema(example = "add")]
     op: String,
     /// The record key. All keys in a batch must have the same `{tag}`.
@@ -113,12 +117,16 @@ pub(super) struct OperationEffect {
     /// For sets, the number of new members.
     #[serde(skip_serializing_if = "Option::is_none")]
     added: Option<usize>,
-    /// For maps, the number of fields set.
+    /// For maps and sorted sets, the number of fields or scores set.
     #[serde(skip_serializing_if = "Option::is_none")]
     set: Option<usize>,
     /// For sets and maps, the number of existing members or fields removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     removed: Option<usize>,
+    /// For maps and sorted sets, the value of each incremented field or score in this region.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, f64>, required = false)]
+    values: BTreeMap<String, Box<RawValue>>,
 }
 
 impl OperationEffect {
@@ -138,8 +146,23 @@ impl OperationEffect {
                 result.removed = Some(*removed);
             }
             (
+                WriteEffect::Incremented {
+                    added,
+                    removed,
+                    values,
+                },
+                Operation::UpdateFields(_, update),
+            ) => {
+                result.set = Some(*added);
+                result.removed = Some(*removed);
+                for ((part, _), value) in update.increment.iter().zip(values) {
+                    result.values.insert(part.as_str().to_owned(), raw_number(*value));
+                }
+            }
+            (
                 WriteEffect::Written
                 | WriteEffect::Counter { .. }
+                | WriteEffect::Incremented { .. }
                 | WriteEffect::DeleteMarkerRemoved
                 | WriteEffect::Object(_),
                 _,
@@ -251,15 +274,21 @@ fn parse_write(
             )
         })
     });
-    let operation = build(&OperationInput {
+    let input = OperationInput {
         http,
+        record_type,
         entry: Some(entry),
         context: context.transpose()?,
         part: None,
-    })?;
+    };
+    let operation = build(&input)?;
+    let ttl_seconds = match operation {
+        Operation::Expire(..) => expiration::ttl_seconds(&input)?,
+        _ => common.ttl_seconds,
+    };
     let precondition =
         preconditions::from_operation(common.if_match.as_deref(), common.if_none_match.as_deref())?;
-    let expires_at = expiration(&operation, common.ttl_seconds, now)?;
+    let expires_at = expiration::expires_at(&operation, ttl_seconds, now)?;
     let write = WriteRequest::new(namespace.clone(), key, precondition, operation).expiring_at(expires_at);
     if write.precondition != Precondition::None && write.row().is_none() {
         return Err(Problem::invalid(format!(
@@ -267,7 +296,7 @@ fn parse_write(
              targets {}: use a separate operation for each",
             common.r#type,
             match write.operation {
-                Operation::Drop(_) => "all of them".to_owned(),
+                Operation::Drop(_) | Operation::Expire(..) => "all of them".to_owned(),
                 _ => write.operation.changes_max().to_string(),
             }
         )));

@@ -18,8 +18,9 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::v1::data::batch::{OperationEffect, text_if_large};
 use crate::v1::data::counters::Addition;
+use crate::v1::data::listings::keys_endpoint;
 use crate::v1::data::operation_input::OperationInput;
-use crate::v1::data::response::{ReadContext, keys_endpoint};
+use crate::v1::data::response::ReadContext;
 
 const KEY: &str = "/v1/data/{namespace}/bounded_counters/{key}";
 

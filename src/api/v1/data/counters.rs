@@ -14,8 +14,10 @@ use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::reveals::Reveals;
 use crate::v1::data::batch::{OperationEffect, text_if_large};
+use crate::v1::data::expiration::record_ttl_endpoint;
+use crate::v1::data::listings::keys_endpoint;
 use crate::v1::data::operation_input::OperationInput;
-use crate::v1::data::response::{ReadContext, keys_endpoint};
+use crate::v1::data::response::ReadContext;
 
 const KEY: &str = "/v1/data/{namespace}/counters/{key}";
 
@@ -54,6 +56,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Namespace,
     )
     .responses(204, "Reset", BodyContentType::Empty),
+    record_ttl_endpoint(KEY, Counter),
     keys_endpoint("/v1/data/{namespace}/counters", Counter),
 ];
 

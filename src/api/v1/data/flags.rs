@@ -12,8 +12,10 @@ use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Paramet
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::reveals::Reveals;
+use crate::v1::data::expiration::record_ttl_endpoint;
+use crate::v1::data::listings::keys_endpoint;
 use crate::v1::data::operation_input::OperationInput;
-use crate::v1::data::response::{ReadContext, keys_endpoint};
+use crate::v1::data::response::ReadContext;
 
 const KEY: &str = "/v1/data/{namespace}/flags/{key}";
 
@@ -50,6 +52,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Namespace,
     )
     .responses(204, "Deleted, or was absent", BodyContentType::Empty),
+    record_ttl_endpoint(KEY, Flag),
     keys_endpoint("/v1/data/{namespace}/flags", Flag),
 ];
 

@@ -1,16 +1,17 @@
 //! Map endpoints. Fields are set and removed independently, and their JSON values are stored
 //! verbatim.
 
+use std::collections::BTreeMap;
+
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
 use atoll_core::model::records::RecordType::Map;
-use atoll_core::model::records::rows::Collection;
+use atoll_core::model::records::rows::{Collection, FieldUpdate, Number};
 use atoll_core::model::request::Operation;
-use atoll_core::model::results::{FieldPage, QueryResult};
-use axum::body::Body;
-use axum::http::{HeaderValue, Response, StatusCode};
+use atoll_core::model::results::{CollectionEntry, QueryResult};
+use axum::http::{HeaderValue, StatusCode};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
@@ -18,16 +19,14 @@ use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, PAGE, P
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::v1::data::batch::OperationEffect;
+use crate::v1::data::expiration::{part_ttl_endpoint, record_ttl_endpoint};
 use crate::v1::data::json_fields::{self, JsonFields};
+use crate::v1::data::listings::keys_endpoint;
 use crate::v1::data::operation_input::OperationInput;
-use crate::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
+use crate::v1::data::response::{PageEnd, ReadContext, expiration_texts, render_collection};
 use crate::v1::data::sets;
+use crate::v1::data::values::raw_json;
 use crate::{body, responses};
-
-/// Estimated size of the JSON syntax around one field.
-const FIELD_SYNTAX_BYTES: usize = 8;
-/// Estimated size of a page without its fields.
-const PAGE_SYNTAX_BYTES: usize = 64;
 
 const KEY: &str = "/v1/data/{namespace}/maps/{key}";
 const FIELD: &str = "/v1/data/{namespace}/maps/{key}/{field}";
@@ -40,8 +39,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         KEY,
-        "Atomically sets and removes fields of a map. A field that is both set and removed \
-         remains in the map.",
+        "Atomically removes, sets and increments fields of a map, in that order. Concurrent \
+         increments in different regions are summed.",
         Handler::Write(Map, Some("update"), update),
         Reveals::Addressed,
         EngineChoice::Namespace,
@@ -54,7 +53,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     )
     .responses(
         200,
-        "The number of fields set and removed",
+        "The number of fields set and removed, and the incremented values",
         json::<OperationEffect>(),
     ),
     Endpoint::new(
@@ -67,7 +66,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Namespace,
     )
     .query(PAGE)
-    .responses(200, "A page of fields", json::<Fields>()),
+    .responses(200, "A page of fields", json::<Fields<'_>>()),
     Endpoint::new(
         Delete,
         KEY,
@@ -115,6 +114,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Namespace,
     )
     .responses(204, "Removed, or was absent", BodyContentType::Empty),
+    record_ttl_endpoint(KEY, Map),
+    part_ttl_endpoint(FIELD, Map),
     keys_endpoint("/v1/data/{namespace}/maps", Map),
 ];
 
@@ -124,27 +125,31 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
 struct MapUpdate<'a> {
     /// Fields and their values: any JSON, each at most 1 MiB and 100 levels deep.
     #[serde(borrow, default)]
-    #[schema(value_type = std::collections::BTreeMap<String, serde_json::Value>)]
+    #[schema(value_type = BTreeMap<String, serde_json::Value>)]
     set: JsonFields<'a>,
     /// Fields to remove.
     #[serde(default)]
     #[schema(example = json!(["g"]))]
     remove: Vec<String>,
+    /// Fields and the numbers to add to them. A missing field counts as 0, and `ttl_seconds`
+    /// applies only to a missing field.
+    #[serde(borrow, default)]
+    #[schema(value_type = BTreeMap<String, f64>)]
+    increment: JsonFields<'a>,
 }
 
 /// A page of a map.
-#[derive(Debug, ToSchema)]
-#[expect(
-    dead_code,
-    reason = "only provides the schema; the response is assembled from raw JSON"
-)]
-struct Fields {
-    /// Fields and their values, in byte order.
-    fields: std::collections::BTreeMap<String, serde_json::Value>,
+#[derive(Debug, Serialize, ToSchema)]
+struct Fields<'a> {
+    /// Fields and their values, in the order of the listing.
+    #[serde(serialize_with = "serialize_fields")]
+    #[schema(value_type = BTreeMap<String, serde_json::Value>)]
+    fields: &'a [CollectionEntry],
     /// Expiration times (RFC 3339) of the fields that have a TTL. Omitted if there are none.
-    expirations: Option<std::collections::BTreeMap<String, String>>,
-    /// Cursor to pass as `after` for the next page; null on the last page.
-    next: Option<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    expirations: BTreeMap<String, String>,
+    #[serde(flatten)]
+    end: PageEnd,
 }
 
 fn update(input: &OperationInput<'_>) -> Result<Operation, Problem> {
@@ -168,10 +173,34 @@ fn operation(update: &MapUpdate<'_>, body: &Bytes) -> Result<Operation, Problem>
             SubKey::new(name).map_err(|error| Problem::invalid(format!("in the body, set: {error}")))?;
         Ok((field, json_fields::value_text(body, name, value)?))
     });
-    Ok(Operation::UpdateMap {
+    let update = FieldUpdate {
         set: set.collect::<Result<_, Problem>>()?,
         remove: sets::parse_sub_keys("remove", &update.remove)?,
-    })
+        increment: parse_numbers("increment", &update.increment, Number::parse)?,
+    };
+    Ok(Operation::update_fields(Collection::Map, update))
+}
+
+/// Parses the object `list` in a body, whose values are numbers.
+///
+/// # Errors
+/// Returns 400 if a name is invalid, or if `parse` rejects a value.
+pub(super) fn parse_numbers(
+    list: &str,
+    fields: &JsonFields<'_>,
+    parse: impl Fn(&[u8]) -> Option<Number>,
+) -> Result<Vec<(SubKey, Number)>, Problem> {
+    let numbers = fields.fields().iter().map(|(name, value)| {
+        let part =
+            SubKey::new(name).map_err(|error| Problem::invalid(format!("in the body, {list}: {error}")))?;
+        let number = parse(value.get().as_bytes()).ok_or_else(|| {
+            Problem::invalid(format!(
+                "in the body, {list}[{name:?}] is not a finite number: use a JSON number"
+            ))
+        })?;
+        Ok((part, number))
+    });
+    numbers.collect()
 }
 
 fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
@@ -195,53 +224,28 @@ fn delete_field(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn render(_: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    Ok(json_text(page_text(&result.into_fields()?)))
+    render_collection(result, |page| {
+        responses::json(&Fields {
+            fields: &page.entries,
+            expirations: expiration_texts(page),
+            end: PageEnd::of(page),
+        })
+    })
+}
+
+fn serialize_fields<S: Serializer>(fields: &[CollectionEntry], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(fields.iter().map(|field| (&field.name, raw_json(&field.json))))
 }
 
 fn render_field(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     let row = result.into_field()?;
-    let (Some(winner), Some(tag)) = (row.visible(), row.entity_tag()) else {
+    let (Some(value), Some(tag)) = (row.value(), row.entity_tag()) else {
         return Err(read.not_found());
     };
-    read.respond(
-        Some(&tag),
-        Some(winner.version()),
-        json_text(winner.value.clone()),
-    )
-}
-
-/// Serializes a page as JSON, embedding the values verbatim.
-fn page_text(page: &FieldPage) -> Vec<u8> {
-    let size: usize = page
-        .fields
-        .iter()
-        .map(|(name, value)| name.len() + value.len() + FIELD_SYNTAX_BYTES)
-        .sum();
-    let mut text = Vec::with_capacity(size + PAGE_SYNTAX_BYTES);
-    text.extend_from_slice(b"{\"fields\":{");
-    for (position, (name, value)) in page.fields.iter().enumerate() {
-        if position > 0 {
-            text.push(b',');
-        }
-        write_json(&mut text, name);
-        text.push(b':');
-        text.extend_from_slice(value);
-    }
-    text.push(b'}');
-    if !page.expirations.is_empty() {
-        text.extend_from_slice(b",\"expirations\":");
-        write_json(&mut text, &expiration_texts(&page.expirations));
-    }
-    text.extend_from_slice(b",\"next\":");
-    write_json(&mut text, &page.next);
-    text.push(b'}');
-    text
-}
-
-fn write_json<T: Serialize>(text: &mut Vec<u8>, value: &T) {
-    serde_json::to_writer(text, value).expect("serializing strings to memory cannot fail");
-}
-
-fn json_text(text: impl Into<Body>) -> Response<Body> {
-    responses::raw(StatusCode::OK, HeaderValue::from_static("application/json"), text)
+    let response = responses::raw(
+        StatusCode::OK,
+        HeaderValue::from_static("application/json"),
+        value,
+    );
+    read.respond(Some(&tag), row.version(), response)
 }

@@ -1,4 +1,4 @@
-//! Applies a namespace's merge handler to the result of a register read.
+//! Applies a namespace's merge handler to the registers in the result of a read.
 
 use atoll_client::admin::merge_handlers::HandlerFailure;
 use atoll_coordinator::request::response::Response;
@@ -23,22 +23,44 @@ pub(super) struct Merged {
     pub(super) result: Result<Content, HandlerFailure>,
 }
 
-/// Returns the register in a response if its namespace has a merge handler.
-pub(super) fn candidate(response: &Response) -> Option<&RegisterRow> {
-    let output = response.result.as_ref().ok()?;
-    match (output.policy, &output.value) {
-        (ConflictPolicy::Custom, QueryResult::Row(Row::Register(row))) => Some(row),
-        _ => None,
+/// Returns whether a response comes from a namespace with a merge handler.
+pub(super) fn has_handler(response: &Response) -> bool {
+    let output = response.result.as_ref();
+    output.is_ok_and(|output| output.policy == ConflictPolicy::Custom)
+}
+
+/// Merges the siblings of each register in a response. Returns one entry per row of the response.
+pub(super) async fn merge_all(
+    api: &DataApi,
+    request: &Request,
+    response: &Response,
+    admission: &Admission,
+) -> Result<Vec<Option<Merged>>, RequestError> {
+    let rows: Vec<Option<&Row>> = match response.result.as_ref().map(|output| &output.value) {
+        Ok(QueryResult::Row(row)) => vec![Some(row)],
+        Ok(QueryResult::Rows(rows)) => rows.iter().map(Option::as_ref).collect(),
+        Ok(QueryResult::Records(page)) => page.records.iter().map(|(_, row)| row.as_ref()).collect(),
+        _ => Vec::new(),
+    };
+    let deadline = Instant::now() + request.timeout;
+    let mut merged = Vec::with_capacity(rows.len());
+    for row in rows {
+        merged.push(match row {
+            Some(Row::Register(row)) => merge(api, request, row, admission, deadline).await?,
+            _ => None,
+        });
     }
+    Ok(merged)
 }
 
 /// Merges the visible siblings of `row`. Returns `None` if there is no conflict.
-pub(super) async fn merge(
+async fn merge(
     api: &DataApi,
     request: &Request,
     row: &RegisterRow,
     admission: &Admission,
-) -> Result<Option<Box<Merged>>, RequestError> {
+    deadline: Instant,
+) -> Result<Option<Merged>, RequestError> {
     let now = api.clock.expiry_time();
     let siblings: Vec<&Content> = row.visible(now).map(|(_, content)| content).collect();
     let handler = api.namespaces.read(&request.namespace, |config| {
@@ -61,7 +83,6 @@ pub(super) async fn merge(
         .map(|content| content.payload.clone())
         .collect();
     let name = handler.to_string();
-    let deadline = Instant::now() + request.timeout;
     let merging = api
         .merge_handlers
         .merge(request.namespace.tenant(), handler, values, admission, deadline);
@@ -83,5 +104,5 @@ pub(super) async fn merge(
         }),
     };
     let handler = HeaderValue::try_from(name).expect("handler names are visible ASCII");
-    Ok(Some(Box::new(Merged { now, handler, result })))
+    Ok(Some(Merged { now, handler, result }))
 }

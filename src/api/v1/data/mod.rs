@@ -10,15 +10,18 @@ pub(crate) mod changes;
 mod counters;
 pub(crate) mod data_headers;
 mod event_stream;
+mod expiration;
 mod flags;
 mod idempotency;
 mod json_fields;
+mod listings;
 pub(crate) mod maps;
 mod merging;
 mod namespaces;
 mod operation_input;
 mod placed;
 mod preconditions;
+mod read_many;
 mod registers;
 mod request;
 mod response;
@@ -26,6 +29,8 @@ mod search;
 mod search_syntax;
 mod sets;
 pub(crate) mod siblings;
+mod sorted_sets;
+mod values;
 mod write_only;
 
 use atoll_core::model::request::Precondition;
@@ -46,12 +51,14 @@ pub(crate) use response::RenderRead;
 pub(crate) use response::token_header;
 
 /// All data endpoints, with the most frequently used first.
-pub(crate) static ENDPOINTS: [&[Endpoint]; 10] = [
+pub(crate) static ENDPOINTS: [&[Endpoint]; 12] = [
     registers::ENDPOINTS,
     counters::ENDPOINTS,
     sets::ENDPOINTS,
     maps::ENDPOINTS,
+    sorted_sets::ENDPOINTS,
     flags::ENDPOINTS,
+    read_many::ENDPOINTS,
     batch::ENDPOINTS,
     bounded_counters::ENDPOINTS,
     namespaces::ENDPOINTS,
@@ -96,27 +103,20 @@ pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut Req
                 // Cannot fail, because the level is set only once per request.
                 let _ = http.level.set(level);
             }
-            let merged = match merging::candidate(&response).filter(|_| !wants_siblings) {
+            listings::authorize_values(api, http, &request, &response)?;
+            let mut merged = Vec::new();
+            if merging::has_handler(&response) && !wants_siblings {
                 // Boxed to keep the futures of other requests small.
-                Some(row) => Box::pin(merging::merge(api, &request, row, &admission)).await?,
-                None => None,
-            };
-            if merged.is_some() {
+                merged = Box::pin(merging::merge_all(api, &request, &response, &admission)).await?;
+            }
+            if merged.iter().any(Option::is_some) {
                 // A new handler changes the value but not the entity tag, so 304 could be wrong.
                 conditions.none_matches = Precondition::None;
             }
-            response::render(
-                api,
-                http,
-                &request,
-                &conditions,
-                write_only,
-                merged.as_deref(),
-                response,
-            )
+            response::render(api, http, &request, &conditions, write_only, &merged, response)
         }
     };
-    if http.verb.writes() {
+    if http.endpoint.writes() {
         // Skip memory accounting. Write responses are small and must not be rejected, since the
         // write has already been applied.
         return Ok(response);

@@ -1,12 +1,8 @@
 //! The input from which each record type builds its write operations.
 
-use std::time::Duration;
-
 use atoll_core::model::ids::SubKey;
-use atoll_core::model::limits;
-use atoll_core::model::records::Version;
+use atoll_core::model::records::{RecordType, Version};
 use atoll_core::model::request::Operation;
-use atoll_core::model::time::WallTime;
 use serde::Deserialize;
 use serde::de::value::MapDeserializer;
 use serde_json::value::RawValue;
@@ -22,6 +18,7 @@ pub(crate) type BuildOperation = fn(&OperationInput<'_>) -> Result<Operation, Pr
 /// The input for building an operation: a standalone request or a batch entry.
 pub struct OperationInput<'a> {
     pub http: &'a HttpRequest<'a>,
+    pub(super) record_type: RecordType,
     /// The batch entry, or `None` for a standalone request.
     pub entry: Option<&'a RawValue>,
     /// The versions of a register that the client has read.
@@ -64,43 +61,6 @@ impl<'a> OperationInput<'a> {
     pub fn part(&self) -> Result<SubKey, Problem> {
         self.part.clone().ok_or_else(Problem::internal)
     }
-}
-
-/// Converts the TTL of `operation` to an expiration time.
-///
-/// # Errors
-/// Returns 400 if the TTL is out of range, or if the operation is a delete.
-pub(super) fn expiration(
-    operation: &Operation,
-    ttl_seconds: Option<u64>,
-    now: WallTime,
-) -> Result<Option<WallTime>, Problem> {
-    let Some(seconds) = ttl_seconds else {
-        return Ok(None);
-    };
-    if let Operation::DeleteRegister { .. }
-    | Operation::ResetCounter
-    | Operation::DeleteFlag
-    | Operation::Drop(_) = operation
-    {
-        return Err(Problem::invalid(
-            "a delete does not accept ttl_seconds: remove the field",
-        ));
-    }
-    if let Operation::Bounded(_) = operation {
-        return Err(Problem::invalid(
-            "a bounded counter cannot expire: remove ttl_seconds",
-        ));
-    }
-    // A TTL of zero would be equivalent to a delete.
-    if seconds == 0 || seconds > limits::TTL_SECONDS_MAX {
-        return Err(Problem::invalid(format!(
-            "ttl_seconds is {seconds}: use 1 to {} (ten years), or omit it to keep the value \
-             indefinitely",
-            limits::TTL_SECONDS_MAX
-        )));
-    }
-    Ok(Some(now.plus(Duration::from_secs(seconds))))
 }
 
 /// Names of the JSON fields that every batch operation accepts, as defined by `BatchOperation`.

@@ -21,8 +21,10 @@ use crate::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_MERGED_BY};
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::reveals::Reveals;
+use crate::v1::data::expiration::record_ttl_endpoint;
+use crate::v1::data::listings::keys_endpoint;
 use crate::v1::data::operation_input::OperationInput;
-use crate::v1::data::response::{ReadContext, keys_endpoint};
+use crate::v1::data::response::ReadContext;
 use crate::v1::data::siblings::{self, Siblings};
 
 const KEY: &str = "/v1/data/{namespace}/registers/{key}";
@@ -90,6 +92,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     )
     .headers(&[CONTEXT])
     .responses(204, "Deleted, or was absent", BodyContentType::Empty),
+    record_ttl_endpoint(KEY, Register),
     keys_endpoint("/v1/data/{namespace}/registers", Register),
 ];
 
@@ -179,7 +182,7 @@ pub(super) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
 
 fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     let row = result.into_register()?;
-    let now = read.now();
+    let now = read.now(0);
     let visible: Vec<_> = row.visible(now).collect();
     // Siblings can remain after the policy has been changed to `lww`.
     let has_context = visible.len() > 1 || read.policy != ConflictPolicy::Lww;
@@ -197,7 +200,7 @@ fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
             &Siblings::from_row(&row, &visible, error),
         )
     };
-    let rendered = match read.merged.map(|merged| (&merged.handler, &merged.result)) {
+    let rendered = match read.merged(0).map(|merged| (&merged.handler, &merged.result)) {
         Some((handler, Ok(merged))) => {
             let mut response = value(merged);
             response.headers_mut().insert(&ATOLL_MERGED_BY, handler.clone());

@@ -2,10 +2,11 @@
 //! and header is parsed once.
 
 use atoll_coordinator::consistency::SessionRequest;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::limits;
 use atoll_core::model::records::{RecordId, RecordType, RowId};
-use atoll_core::model::request::{Action, Query, Request, Transaction, WriteRequest};
+use atoll_core::model::request::{Action, Operation, Query, Request, Selection, Transaction, WriteRequest};
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
 
 use crate::body::RequestBody;
@@ -16,9 +17,9 @@ use crate::problem::Problem;
 use crate::state::DataApi;
 use crate::v1::data::data_headers::DataHeaders;
 use crate::v1::data::idempotency::{invocation_idempotency, request_idempotency};
-use crate::v1::data::operation_input::{OperationInput, expiration};
+use crate::v1::data::operation_input::OperationInput;
 use crate::v1::data::preconditions::ReadConditions;
-use crate::v1::data::{batch, read_body};
+use crate::v1::data::{batch, expiration, listings, read_body, read_many};
 
 /// Parses an HTTP request that reads or writes records. Also returns the preconditions to evaluate
 /// against the result of a read.
@@ -45,7 +46,8 @@ pub(super) async fn read(
         ..*http
     };
     let action = match http.endpoint.handler {
-        Handler::Read(record_type, _) => read_action(http, namespace, record_type, target)?,
+        Handler::Read(record_type, _) => read_action(api, http, record_type, target)?,
+        Handler::ReadMany => Action::Read(Query::Rows(namespace.clone(), read_many::parse(http)?)),
         _ => {
             let transaction = transaction(api, http, namespace, target, &mut data_headers)?;
             check_limits(&transaction)?;
@@ -62,13 +64,34 @@ pub(super) async fn read(
         is_low_priority: data_headers.is_low_priority == Some(true),
         ..http.request(api, namespace.clone(), action)?
     };
+    check_level(api, &request)?;
     Ok((request, data_headers.conditions))
+}
+
+/// Rejects a request that some nodes could not execute or replicate, because they may run an
+/// earlier release.
+fn check_level(api: &DataApi, request: &Request) -> Result<(), RequestError> {
+    let required = request.required_level();
+    if is_level_available(api, required) {
+        return Ok(());
+    }
+    Err(RequestError::unavailable(format!(
+        "this request requires feature level {required}, so nothing was changed: upgrade all nodes, \
+         and run `atoll upgrade finalize`"
+    )))
+}
+
+/// Returns whether `level` is active, or will be before the coordinator executes a request.
+fn is_level_available(api: &DataApi, level: FeatureLevel) -> bool {
+    let levels = &api.peers.levels;
+    levels.active() >= level || levels.expects_activation()
 }
 
 /// Prepares the request's session for execution.
 ///
 /// The client libraries receive no footprints. They track tokens per key, and would send a separate
-/// token for each partition with every listing.
+/// token for each partition with every listing. A library identifies itself with `User-Agent`, or with
+/// `Atoll-Client` because browsers do not let it set `User-Agent`.
 pub(super) async fn start_session<'a>(
     api: &'a DataApi,
     http: &HttpRequest<'_>,
@@ -76,7 +99,9 @@ pub(super) async fn start_session<'a>(
     admission: &Admission,
 ) -> Option<SessionRequest<'a>> {
     let agent = http.headers.get("user-agent").map(|agent| agent.as_bytes());
-    if agent.is_some_and(|agent| agent.starts_with(b"atoll-rust/") || agent.starts_with(b"atoll-python")) {
+    let is_library = http.headers.contains_key("atoll-client")
+        || agent.is_some_and(|agent| agent.starts_with(b"atoll-rust/") || agent.starts_with(b"atoll-python"));
+    if is_library {
         request.session.take_footprint();
         return None;
     }
@@ -118,13 +143,19 @@ fn transaction(
     };
     let writes = match (http.endpoint.handler, target) {
         (Handler::Write(_, _, build), Some(RowId { record, sub_key })) => {
-            let operation = build(&OperationInput {
+            let input = OperationInput {
                 http,
+                record_type: record.record_type,
                 entry: None,
                 context: data_headers.context.take(),
                 part: sub_key,
-            })?;
-            let expires_at = expiration(&operation, http.query.number("ttl_seconds")?, now)?;
+            };
+            let operation = build(&input)?;
+            let ttl_seconds = match operation {
+                Operation::Expire(..) => expiration::ttl_seconds(&input)?,
+                _ => http.query.number("ttl_seconds")?,
+            };
+            let expires_at = expiration::expires_at(&operation, ttl_seconds, now)?;
             let precondition = std::mem::take(&mut data_headers.conditions).into_precondition();
             let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
             vec![write.expiring_at(expires_at)]
@@ -153,22 +184,34 @@ fn check_limits(transaction: &Transaction) -> Result<(), Problem> {
 
 /// Builds the action for reading a row or a listing.
 fn read_action(
+    api: &DataApi,
     http: &HttpRequest<'_>,
-    namespace: &Namespace,
     record_type: RecordType,
     target: Option<RowId>,
 ) -> Result<Action, Problem> {
-    Ok(Action::Read(match target {
-        // The path names a whole set or map, so list its members or fields.
-        Some(row) if record_type.has_parts() && row.sub_key.is_none() => {
-            Query::Parts(row.record, http.query.page()?)
-        }
+    let record = match target {
+        None => return listings::parse(http, record_type).map(Action::Read),
+        Some(row) if record_type.has_parts() && row.sub_key.is_none() => row.record,
         Some(row) => return Ok(Action::Get(row)),
-        None => Query::Keys {
-            namespace: namespace.clone(),
-            record_type,
-            prefix: http.query.key_text("prefix")?.unwrap_or_default().to_owned(),
-            page: http.query.page()?,
-        },
+    };
+    let query = &http.query;
+    let selection = if query.flag("size")? {
+        if query.sorted().len() > 1 {
+            return Err(Problem::invalid(
+                "size=true counts the whole collection: omit the other query parameters",
+            ));
+        }
+        Selection::Size
+    } else if record_type == RecordType::SortedSet {
+        Selection::Scores(query.score_range()?)
+    } else {
+        Selection::Names(query.name_range()?)
+    };
+    Ok(Action::Read(match selection {
+        // Nodes of earlier releases have only this query.
+        Selection::Names(names) if names.is_plain_page() && api.peers.levels.active() < FeatureLevel::V3 => {
+            Query::Parts(record, names.page)
+        }
+        selection => Query::Collection(record, Box::new(selection)),
     }))
 }

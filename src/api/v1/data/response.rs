@@ -1,4 +1,4 @@
-//! Renders coordinator responses as HTTP: common headers, entity tags, listings and write results.
+//! Renders coordinator responses as HTTP: common headers, entity tags and write results.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -8,9 +8,9 @@ use atoll_core::model::causality::SessionToken;
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::records::idempotency::WriteResult;
-use atoll_core::model::records::{RecordType, Version};
-use atoll_core::model::request::{Action, Request, Transaction};
-use atoll_core::model::results::{ListedKey, QueryResult};
+use atoll_core::model::records::{RecordId, Version};
+use atoll_core::model::request::{Action, Operation, Request, Transaction};
+use atoll_core::model::results::{CollectionPage, QueryResult};
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{Committed, RequestError};
 use axum::body::Body;
@@ -19,20 +19,19 @@ use axum::response::IntoResponse as _;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::endpoints::{Endpoint, EngineChoice, Handler, KEYS, Verb, json};
+use crate::endpoints::{Handler, Verb};
 use crate::headers::{
     ATOLL_CONSISTENCY, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_LEADER, ATOLL_SESSION, ATOLL_STALENESS_MS,
     ATOLL_VERSION, IDEMPOTENT_REPLAYED, continue_session,
 };
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
-use crate::reveals::Reveals;
 use crate::state::DataApi;
 use crate::v1::data::batch::{self, OperationEffect};
 use crate::v1::data::merging::Merged;
 use crate::v1::data::preconditions::{self, ReadConditions};
-use crate::v1::data::siblings;
 use crate::v1::data::write_only::WriteOnly;
+use crate::v1::data::{read_many, siblings};
 use crate::{errors, responses};
 
 /// A function that renders the result of a read.
@@ -45,7 +44,7 @@ pub(super) fn render(
     request: &Request,
     conditions: &ReadConditions,
     write_only: Option<WriteOnly>,
-    merged: Option<&Merged>,
+    merged: &[Option<Merged>],
     mut response: atoll_coordinator::request::response::Response,
 ) -> Response<Body> {
     if let Err(RequestError::TimedOut {
@@ -126,6 +125,7 @@ fn render_result(
             }
             Ok(response)
         }
+        (Handler::ReadMany, _) => read_many::render(read, query_result),
         (_, Action::Write(transaction)) => {
             let result = query_result.into_written()?;
             render_write(http, transaction, result, read.policy, write_only)
@@ -142,12 +142,49 @@ pub(super) fn time_text(time: WallTime) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string()
 }
 
+/// The fields that every response about a set, map or sorted set has.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct PageEnd {
+    /// Expiration time (RFC 3339) of the whole collection. Omitted if it has no TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at: Option<String>,
+    /// Cursor to pass as `after` for the next page; null on the last page.
+    next: Option<String>,
+}
+
+impl PageEnd {
+    pub(super) fn of(page: &CollectionPage) -> Self {
+        Self {
+            expires_at: page.expires_at.map(time_text),
+            next: page.next.clone(),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct CollectionSize {
+    size: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at: Option<String>,
+}
+
+/// Renders the size of a collection if that was requested, and otherwise calls `render_page`.
+pub(super) fn render_collection(
+    result: QueryResult,
+    render_page: impl FnOnce(&CollectionPage) -> Response<Body>,
+) -> HttpResult {
+    let page = result.into_collection()?;
+    let Some(size) = page.size else {
+        return Ok(render_page(&page));
+    };
+    let expires_at = page.expires_at.map(time_text);
+    Ok(responses::json(&CollectionSize { size, expires_at }))
+}
+
 /// Formats the expiration times of the members or fields in a page.
-pub(super) fn expiration_texts(expirations: &BTreeMap<String, WallTime>) -> BTreeMap<String, String> {
-    expirations
-        .iter()
-        .map(|(name, at)| (name.clone(), time_text(*at)))
-        .collect()
+pub(super) fn expiration_texts(page: &CollectionPage) -> BTreeMap<String, String> {
+    let expirations = page.expirations().into_iter();
+    expirations.map(|(name, at)| (name, time_text(at))).collect()
 }
 
 /// Encodes a session token as a header value, together with the request's sessions in other engines.
@@ -183,6 +220,11 @@ fn render_write(
     })?;
     let write = &transaction.writes[0];
     let first = &applied[0];
+    let was_absent = matches!(write.operation, Operation::Expire(..)) && first.version.is_none();
+    if was_absent && !is_batch && write_only.is_none() {
+        let part = write.operation.only_part().map(SubKey::as_str);
+        return Err(not_found(&write.record(), part).replayed(is_replay));
+    }
     let mut response = match http.verb {
         _ if is_batch => batch::render(transaction, &applied),
         Verb::Post => responses::json(&OperationEffect::new(&write.operation, &first.effect)),
@@ -217,14 +259,19 @@ pub struct ReadContext<'a> {
     conditions: &'a ReadConditions,
     /// The namespace's conflict policy.
     pub policy: ConflictPolicy,
-    /// The outcome of the merge handler, if it ran.
-    pub(super) merged: Option<&'a Merged>,
+    /// The outcome of the merge handler for each row of the result. Empty without a handler.
+    merged: &'a [Option<Merged>],
 }
 
 impl ReadContext<'_> {
-    /// Returns the current time, used to hide expired values.
-    pub fn now(&self) -> WallTime {
-        self.merged
+    /// Returns the outcome of the merge handler for the row at `index` in the result, if it ran.
+    pub(super) fn merged(&self, index: usize) -> Option<&Merged> {
+        self.merged.get(index)?.as_ref()
+    }
+
+    /// Returns the time by which to hide the expired values of the row at `index` in the result.
+    pub(super) fn now(&self, index: usize) -> WallTime {
+        self.merged(index)
             .map_or_else(|| self.api.clock.expiry_time(), |merged| merged.now)
     }
 
@@ -260,68 +307,15 @@ impl ReadContext<'_> {
         let Action::Get(row) = &self.request.action else {
             return RequestError::internal("the request does not read a row").into();
         };
-        let kind = row.record.record_type.name();
-        let key = row.record.key.as_str();
-        Problem::not_found(match (row.record.record_type.part_name(), self.part()) {
-            (Some(part_name), Some(part)) => {
-                format!("the {kind} {key:?} has no {part_name} {part:?}")
-            }
-            _ => format!("there is no {kind} {key:?} in this namespace"),
-        })
+        not_found(&row.record, self.part())
     }
 }
 
-/// A page of keys of one type.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Keys {
-    /// The records, in byte order of their keys.
-    keys: Vec<ListedRecord>,
-    /// Cursor to pass as `after` for the next page; null on the last page.
-    next: Option<String>,
-}
-
-/// A record in a listing. For a register with siblings, describes the highest version.
-#[derive(Debug, Serialize, ToSchema)]
-struct ListedRecord {
-    /// The record key.
-    key: String,
-    /// Value size in bytes for a register, member count for a set, or field count for a map; 0 for
-    /// other types.
-    size: u64,
-    /// The stored content type. Registers only.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    content_type: Option<String>,
-    /// An opaque version that sorts lexicographically. Registers only.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    version: Option<String>,
-}
-
-/// Creates the endpoint that lists the keys of a record type.
-pub(super) const fn keys_endpoint(path: &'static str, record_type: RecordType) -> Endpoint {
-    let handler = Handler::Read(record_type, keys);
-    Endpoint::new(
-        Verb::Get,
-        path,
-        "Lists the keys of this record type, in byte order.",
-        handler,
-        Reveals::Names,
-        EngineChoice::Namespace,
-    )
-    .query(KEYS)
-    .responses(200, "A page of keys", json::<Keys>())
-}
-
-/// Renders a page of keys.
-fn keys(_: &ReadContext<'_>, query_result: QueryResult) -> HttpResult {
-    let page = query_result.into_keys()?;
-    let listed = |listed: ListedKey| ListedRecord {
-        key: listed.key,
-        size: listed.size,
-        content_type: listed.content_type,
-        version: listed.version.map(|version| version.to_string()),
-    };
-    Ok(responses::json(&Keys {
-        keys: page.keys.into_iter().map(listed).collect(),
-        next: page.next,
-    }))
+fn not_found(record: &RecordId, part: Option<&str>) -> Problem {
+    let kind = record.record_type.name();
+    let key = record.key.as_str();
+    Problem::not_found(match (record.record_type.part_name(), part) {
+        (Some(part_name), Some(part)) => format!("the {kind} {key:?} has no {part_name} {part:?}"),
+        _ => format!("there is no {kind} {key:?} in this namespace"),
+    })
 }

@@ -18,8 +18,10 @@ use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::reveals::Reveals;
 use crate::v1::data::batch::OperationEffect;
+use crate::v1::data::expiration::{part_ttl_endpoint, record_ttl_endpoint};
+use crate::v1::data::listings::keys_endpoint;
 use crate::v1::data::operation_input::OperationInput;
-use crate::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
+use crate::v1::data::response::{PageEnd, ReadContext, expiration_texts, render_collection};
 
 const KEY: &str = "/v1/data/{namespace}/sets/{key}";
 const MEMBER: &str = "/v1/data/{namespace}/sets/{key}/{member}";
@@ -54,7 +56,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Namespace,
     )
     .query(PAGE)
-    .responses(200, "A page of members", json::<Members>()),
+    .responses(200, "A page of members", json::<Members<'_>>()),
     Endpoint::new(
         Delete,
         KEY,
@@ -93,6 +95,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Namespace,
     )
     .responses(204, "Removed, or was absent", BodyContentType::Empty),
+    record_ttl_endpoint(KEY, Set),
+    part_ttl_endpoint(MEMBER, Set),
     keys_endpoint("/v1/data/{namespace}/sets", Set),
 ];
 
@@ -112,14 +116,14 @@ struct SetUpdate {
 
 /// A page of a set.
 #[derive(Debug, Serialize, ToSchema)]
-struct Members {
+struct Members<'a> {
     /// The members, in byte order.
-    members: Vec<String>,
+    members: Vec<&'a str>,
     /// Expiration times (RFC 3339) of the members that have a TTL. Omitted if there are none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     expirations: BTreeMap<String, String>,
-    /// Cursor to pass as `after` for the next page; null on the last page.
-    next: Option<String>,
+    #[serde(flatten)]
+    end: PageEnd,
 }
 
 /// A member that is in the set.
@@ -170,12 +174,13 @@ fn delete_member(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn render(_: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    let page = result.into_members()?;
-    Ok(responses::json(&Members {
-        expirations: expiration_texts(&page.expirations),
-        members: page.members,
-        next: page.next,
-    }))
+    render_collection(result, |page| {
+        responses::json(&Members {
+            members: page.entries.iter().map(|entry| entry.name.as_str()).collect(),
+            expirations: expiration_texts(page),
+            end: PageEnd::of(page),
+        })
+    })
 }
 
 fn render_member(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {

@@ -64,7 +64,7 @@ impl Siblings {
                 .iter()
                 .map(|(version, content)| Sibling {
                     version: version.version().to_string(),
-                    region: version.dot.replica.region.to_string(),
+                    region: version.version().region.to_string(),
                     content_type: content.content_type.clone(),
                     value_base64: STANDARD.encode(&content.payload),
                     expires_at: content.expires_at.map(format_wall_time),

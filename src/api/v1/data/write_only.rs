@@ -138,6 +138,7 @@ fn removes(operation: &Operation) -> bool {
         Operation::PutRegister { .. } | Operation::AddCounter { .. } | Operation::PutFlag { .. } => false,
         Operation::UpdateSet { add, remove } => add.is_empty() || !remove.is_empty(),
         Operation::UpdateMap { set, remove } => set.is_empty() || !remove.is_empty(),
+        Operation::UpdateFields(_, update) => update.only_removes() || !update.remove.is_empty(),
         _ => true,
     }
 }

@@ -4,7 +4,7 @@
 //! Each function returns the offset at which that data starts, or `None` if the key has none. The
 //! functions accept any input, because the bounds of a range need not be valid keys.
 
-use crate::format::keys::{KeyReader, chunk_queues, chunks, packs, purge, search};
+use crate::format::keys::{KeyReader, chunk_queues, chunks, packs, purge, scores, search};
 use crate::model::records::rows::Collection;
 
 /// Size of the partition ID that starts a row key.
@@ -31,11 +31,13 @@ pub fn in_meta(key: &[u8]) -> Option<usize> {
     Some(key.len() - row_key.len() + in_row(row_key)?)
 }
 
-/// Locates the attribute and its value in a search posting.
+/// Locates the attribute and its value in a search posting, or the score and the member in an entry
+/// of the score index.
 #[must_use]
 pub fn in_search(key: &[u8]) -> Option<usize> {
     match key {
         [search::POSTING_TAG, namespace_len, ..] => Some(2 + usize::from(*namespace_len)),
+        [scores::SCORE_TAG, row_key @ ..] => Some(1 + in_row(row_key)?),
         _ => None,
     }
 }

@@ -17,6 +17,7 @@ pub mod quarantine;
 pub mod raft;
 mod references;
 mod row;
+mod scores;
 pub mod scrub;
 pub mod search;
 pub mod staging;
@@ -30,6 +31,7 @@ pub use exposure::{Unconfirmed, decode_witnesses, encode_witnesses, witnesses_ke
 pub use names::{Listing, NameKey};
 pub use references::{ReferenceKey, Referrer};
 pub use row::{KeyRange, RowKey};
+pub use scores::ScoreKeys;
 pub use usage::UsageKey;
 
 /// Returns the exclusive upper bound of the keys that start with `prefix`. The result is empty if

@@ -8,6 +8,7 @@ use crate::format::keys::{KeyReader, end_of_prefix, push_namespace};
 use crate::model::ids::{Key, Namespace};
 use crate::model::records::rows::Summary;
 use crate::model::records::{RecordId, RecordType};
+use crate::model::request::RecordListing;
 
 /// Type tag for objects hidden by an S3 delete marker. No [`RecordType`] uses this value.
 const HIDDEN_OBJECT_TAG: u8 = 8;
@@ -111,6 +112,14 @@ impl NameKey {
             range.to = range.to.max(range.from.clone());
         }
         range
+    }
+
+    /// Returns the key range of the records that a page of `listing` can contain.
+    #[must_use]
+    pub fn records_within(listing: &RecordListing) -> KeyRange {
+        let base = type_prefix(&listing.namespace, listing.record_type.tag());
+        let prefix = [&base, listing.prefix.as_bytes()].concat();
+        KeyRange::from_prefix(prefix).restrict(&base, &listing.range)
     }
 
     /// Returns the key range for continuing a listing past all keys that start with

@@ -6,6 +6,7 @@ use crate::format::keys::{KeyReader, end_of_prefix, push_namespace};
 use crate::model::ids::{Key, Namespace, PartitionId, SubKey};
 use crate::model::records::rows::Collection;
 use crate::model::records::{RecordId, RecordType, RowId};
+use crate::model::request::{NameRange, Order};
 
 /// The key of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +30,34 @@ impl KeyRange {
     pub fn from_prefix(prefix: Vec<u8>) -> Self {
         let to = end_of_prefix(&prefix);
         Self { from: prefix, to }
+    }
+
+    /// Removes the keys up to and including `key`, in the direction of `order`.
+    pub fn continue_after(&mut self, mut key: Vec<u8>, order: Order) {
+        match order {
+            Order::Ascending => {
+                // Appending a zero byte gives the smallest greater key.
+                key.push(0);
+                self.from = key.max(std::mem::take(&mut self.from));
+            }
+            Order::Descending => self.to = key.min(std::mem::take(&mut self.to)),
+        }
+    }
+
+    /// Restricts a range of keys that consist of `base` and a name. The result can be inverted,
+    /// which scans treat as empty.
+    pub(super) fn restrict(mut self, base: &[u8], names: &NameRange) -> Self {
+        let key_of = |name: &String| [base, name.as_bytes()].concat();
+        if let Some(start) = &names.start {
+            self.from = self.from.max(key_of(start));
+        }
+        if let Some(end) = &names.end {
+            self.to = self.to.min(key_of(end));
+        }
+        if let Some(after) = &names.page.after {
+            self.continue_after(key_of(after), names.order);
+        }
+        self
     }
 }
 
@@ -129,6 +158,12 @@ impl RowKey {
         range
     }
 
+    /// Returns the key range of the members or fields that a page of `names` can contain.
+    #[must_use]
+    pub fn parts_within(partition: PartitionId, record: &RecordId, names: &NameRange) -> KeyRange {
+        Self::parts_range(partition, record, None).restrict(&record_prefix(partition, record), names)
+    }
+
     /// Extracts the member or field name from a key in [`RowKey::parts_range`].
     ///
     /// # Errors
@@ -168,7 +203,7 @@ mod tests {
         for record_type in RecordType::ALL {
             for sub_key in [None, Some("m")] {
                 let bytes = RowKey::encode(PartitionId(1), &row("shop", record_type, "k", sub_key));
-                let is_marker = matches!(record_type, RecordType::Set | RecordType::Map) && sub_key.is_none();
+                let is_marker = Collection::for_type(record_type).is_some() && sub_key.is_none();
                 let is_valid = record_type.has_parts() == sub_key.is_some() || is_marker;
                 assert_eq!(
                     RowKey::decode(&bytes).is_ok(),

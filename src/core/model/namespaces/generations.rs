@@ -76,13 +76,16 @@ impl Generations {
 #[must_use]
 pub fn deletion_of(id: RowId, row: &Row) -> Option<WriteRequest> {
     let has_value = match row {
-        Row::Register(_) | Row::Counter(_) => row.size_bytes(&id) > 0,
-        // The sweep of the set or map removes its marker.
+        Row::Register(_) | Row::Counter(_) | Row::Field(_) | Row::Score(_) => row.has_value(),
         Row::Dropped(_) => false,
         Row::Object(row) => !matches!(row.visible()?.value, ObjectValue::Tombstone { .. }),
-        Row::Flag(_) | Row::Bounded(_) | Row::Member(_) | Row::Field(_) | Row::Upload(_) => true,
+        Row::Flag(_) | Row::Bounded(_) | Row::Member(_) | Row::Upload(_) => true,
     };
-    let operation = has_value.then(|| Operation::deleting(&id))?;
+    let operation = match row {
+        // A drop removes the TTL, and the sweep of the collection removes the marker.
+        Row::Dropped(marker) => marker.drop_with_ttl()?,
+        _ => has_value.then(|| Operation::deleting(&id))?,
+    };
     let record = id.record;
     Some(WriteRequest::new(
         record.namespace,

@@ -84,7 +84,14 @@ pub(crate) fn outlives(one: Option<WallTime>, other: Option<WallTime>) -> bool {
     one.is_none_or(|one| other.is_some_and(|other| one >= other))
 }
 
-/// The versions that a register write replaces.
+/// Returns the latest of several expiration times, or `None` if there are none or any is `None`.
+pub(crate) fn latest_expiration(times: impl IntoIterator<Item = Option<WallTime>>) -> Option<WallTime> {
+    times
+        .into_iter()
+        .reduce(|latest, time| Some(latest?.max(time?)))?
+}
+
+/// The versions that a write replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Replaces {
     /// All versions that the writing region had applied.
@@ -92,6 +99,19 @@ pub enum Replaces {
     /// Only the siblings that the client read, provided that the writing region had applied them.
     /// Any other version is treated as concurrent.
     Exactly(Vec<Dot>),
+}
+
+impl Replaces {
+    /// Returns whether `change` replaces the version with this dot.
+    pub(crate) fn includes(&self, dot: &Dot, change: &ChangeMeta<'_>) -> bool {
+        match self {
+            Self::Seen => change.has_seen(dot),
+            // The version must be both listed and observed. A client can list a sibling that it read
+            // in another region and that the origin had not applied. That sibling survives wherever
+            // it arrives after this write, so it must survive everywhere.
+            Self::Exactly(dots) => dots.contains(dot) && change.has_seen(dot),
+        }
+    }
 }
 
 /// One change to one record.

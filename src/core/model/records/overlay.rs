@@ -220,6 +220,9 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             rows::merge(row, &change.delta, change_context).map_err(ApplyError::Mismatch)?;
         let resolution = match change.delta {
             Delta::Purge(_) => purged,
+            // Increments, renewals and TTLs leave the values of other changes in the row.
+            Delta::Field(ref delta) if !delta.is_assignment() => None,
+            Delta::CollectionTtl(..) => None,
             _ => Resolution::of_conflict(change_context, after.as_ref(), &losing_versions),
         };
         self.resolutions

@@ -38,10 +38,12 @@ pub enum RecordType {
     Upload = 7,
     /// An integer that never drops below its floor.
     BoundedCounter = 9,
+    /// A set whose members are ordered by a score, with one row per member. Requires feature level 3.
+    SortedSet = 10,
 }
 
 impl RecordType {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Register,
         Self::Counter,
         Self::Set,
@@ -50,6 +52,7 @@ impl RecordType {
         Self::Object,
         Self::Upload,
         Self::BoundedCounter,
+        Self::SortedSet,
     ];
 
     /// Returns the persisted discriminant.
@@ -75,7 +78,7 @@ impl RecordType {
     #[must_use]
     pub fn part_name(self) -> Option<&'static str> {
         match self {
-            Self::Set => Some("member"),
+            Self::Set | Self::SortedSet => Some("member"),
             Self::Map => Some("field"),
             Self::Object => Some("version"),
             Self::Upload => Some("part"),
@@ -223,7 +226,7 @@ mod tests {
     #[test]
     fn type_tags_are_fixed() {
         let tags = RecordType::ALL.into_iter().map(RecordType::tag);
-        assert!(tags.eq([1, 2, 3, 4, 5, 6, 7, 9]));
+        assert!(tags.eq([1, 2, 3, 4, 5, 6, 7, 9, 10]));
         assert_eq!(RecordType::from_tag(0), None);
     }
 }

@@ -6,15 +6,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::Frontier;
-use crate::model::ids::{Key, Namespace, RegionId};
+use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::limits;
 use crate::model::objects::Notification;
 use crate::model::objects::bucket::{BucketRevision, Versioning};
 use crate::model::objects::lock::{LockChange, LockRejection};
 use crate::model::records::change::ConflictPolicy;
 use crate::model::records::idempotency::{Idempotency, Outcome};
-use crate::model::records::rows::Operation;
 use crate::model::records::rows::counter::CounterOverflow;
+use crate::model::records::rows::{Collection, Number, Operation};
 use crate::model::records::{BoundedOperation, BoundedRejection, RecordId, RowId, Version};
 use crate::model::security::policy::Permission;
 use crate::model::time::WallTime;
@@ -136,6 +136,8 @@ impl WriteRequest {
             | Operation::Bounded(BoundedOperation::Create { .. } | BoundedOperation::Add(_))
             | Operation::UpdateSet { .. }
             | Operation::UpdateMap { .. }
+            | Operation::UpdateFields(..)
+            | Operation::Expire(..)
             | Operation::PutFlag { .. } => Permission::PutRecord,
             Operation::DeleteRegister { .. }
             | Operation::ResetCounter
@@ -275,6 +277,7 @@ impl Transaction {
             Operation::UpdateSet { remove, .. }
             | Operation::UpdateMap { remove, .. }
             | Operation::UpdateUpload { remove, .. } => !remove.is_empty(),
+            Operation::UpdateFields(_, update) => !update.remove.is_empty(),
             Operation::DeleteRegister { .. }
             | Operation::ResetCounter
             | Operation::DeleteFlag
@@ -371,6 +374,14 @@ impl Transaction {
         changes.sum()
     }
 
+    /// Like [`Self::changes_max`], but includes the restarts of expired collections.
+    #[must_use]
+    pub fn timestamps_max(&self) -> usize {
+        let is_collection =
+            |write: &&WriteRequest| Collection::for_type(write.operation.record_type()).is_some();
+        self.changes_max() + self.writes.iter().filter(is_collection).count()
+    }
+
     /// Estimates the size of the changes that the transaction can produce.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
@@ -440,6 +451,13 @@ pub enum WriteEffect {
     /// An object was written or deleted as in a bucket with this versioning state, which can change
     /// before a retry. Appears only in the outcomes of implicit keys, which need feature level 3.
     Object(Versioning),
+    /// Like [`Self::Parts`], for an update with increments.
+    Incremented {
+        added: usize,
+        removed: usize,
+        /// The value after each increment, in the order of the increments.
+        values: Vec<Number>,
+    },
 }
 
 /// Returns a versioning state in which a PUT or DELETE of an object becomes `operation`.
@@ -488,6 +506,21 @@ pub enum WriteRejection {
     /// The coordinator must repeat the transaction with an [`Operation::Release`].
     #[error("the object was written conditionally, so replacing it needs a release barrier: try again")]
     ReleaseRequired,
+    #[error("the field {:?} is not a number, so nothing was changed: set it to a number, or remove it first", .0.as_str())]
+    NotANumber(SubKey),
+    #[error("the increment would take {:?} out of the range of numbers, so nothing was changed", .0.as_str())]
+    NumberOutOfRange(SubKey),
+    #[error(
+        "the register has siblings, so its TTL was not changed: read them and write back a merged \
+         value with Atoll-Context and ttl_seconds"
+    )]
+    HasSiblings,
+    /// The transaction exceeds [`limits::TRANSACTION_REPEATED_BYTES_MAX`].
+    #[error(
+        "the values whose TTLs this request changes exceed {} bytes: split it into requests with fewer keys or fields",
+        limits::TRANSACTION_REPEATED_BYTES_MAX
+    )]
+    RepeatLimitExceeded,
 }
 
 /// Rejection of a whole transaction because one of its writes was rejected.

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::namespaces::NamespaceConfiguration;
@@ -14,8 +16,8 @@ use crate::model::records::idempotency::WriteResult;
 use crate::model::records::rows::bounded::BoundedRow;
 use crate::model::records::rows::{CounterRow, FieldRow, FlagRow, MemberRow, RegisterRow, Row};
 use crate::model::results::{
-    FieldPage, ListingPage, MemberPage, NamespaceSummary, ObjectPage, ObjectView, PartitionDigest,
-    QueryResult, RawConflictPage, UploadView,
+    CollectionPage, FieldPage, ListingPage, MemberPage, NamespaceSummary, ObjectPage, ObjectView,
+    PartitionDigest, QueryResult, RawConflictPage, RecordPage, UploadView,
 };
 
 /// Defines one conversion per line, as `request: method -> type, pattern => value`.
@@ -44,7 +46,9 @@ conversions! {
     "a bounded counter read": into_bounded -> BoundedRow, Self::Row(Row::Bounded(row)) => row;
     "a flag read": into_flag -> FlagRow, Self::Row(Row::Flag(row)) => row;
     "a set member read": into_member -> MemberRow, Self::Row(Row::Member(row)) => row;
-    "a map field read": into_field -> FieldRow, Self::Row(Row::Field(row)) => row;
+    "a map field or sorted set member read": into_field -> FieldRow, Self::Row(Row::Field(row) | Row::Score(row)) => row;
+    "a read of any row": into_row -> Row, Self::Row(row) => row;
+    "`Query::Rows`": into_rows -> Vec<Option<Row>>, Self::Rows(rows) => rows;
     "`Query::Parts` for a set": into_members -> MemberPage, Self::Members(page) => page;
     "`Query::Parts` for a map": into_fields -> FieldPage, Self::Fields(page) => page;
     "`Query::Keys`": into_keys -> ListingPage, Self::Keys(page) => page;
@@ -60,6 +64,40 @@ conversions! {
     "`ObjectQuery::Upload`": into_upload -> UploadView, Self::Upload(view) => view;
     "`ObjectQuery::Listing`": into_objects -> ObjectPage, Self::Objects(page) => page;
     "`ObjectQuery::Search`": into_search -> SearchPage, Self::Search(page) => page;
+}
+
+impl QueryResult {
+    /// Returns the result of `Query::Collection` or `Query::Parts`.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Internal`] for the result of any other request.
+    pub fn into_collection(self) -> Result<CollectionPage, RequestError> {
+        match self {
+            Self::Collection(page) => Ok(page),
+            Self::Fields(page) => Ok(CollectionPage::from_parts(
+                page.fields,
+                &page.expirations,
+                page.next,
+            )),
+            Self::Members(page) => {
+                let parts = page.members.into_iter().map(|member| (member, Bytes::new()));
+                Ok(CollectionPage::from_parts(parts, &page.expirations, page.next))
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns the result of `Query::Records` or `Query::Keys`.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Internal`] for the result of any other request.
+    pub fn into_records(self) -> Result<RecordPage, RequestError> {
+        match self {
+            Self::Records(page) => Ok(page),
+            Self::Keys(page) => Ok(page.into()),
+            _ => Err(mismatch()),
+        }
+    }
 }
 
 #[cold]

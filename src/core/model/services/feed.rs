@@ -10,7 +10,7 @@ use crate::model::cluster::placement::PlacementId;
 use crate::model::ids::{Namespace, PartitionId, SubKey};
 use crate::model::objects::object::{ObjectValue, is_version};
 use crate::model::records::change::{ChangeMeta, Content, Delta};
-use crate::model::records::rows::{LosingVersion, Row};
+use crate::model::records::rows::{LosingVersion, Row, TtlDelta};
 use crate::model::records::{BoundedDelta, RecordId, RecordType, RowId, Version};
 use crate::model::results::ObjectView;
 use crate::model::time::{Hlc, WallTime};
@@ -99,6 +99,7 @@ pub enum Value {
     Member {
         expires_at: Option<WallTime>,
     },
+    /// A map field, or a sorted set member with its score.
     Field {
         json: Bytes,
         expires_at: Option<WallTime>,
@@ -111,6 +112,10 @@ pub enum Value {
     Bounded {
         value: i128,
         floor: i64,
+    },
+    /// The TTL of a whole set, map or sorted set.
+    CollectionTtl {
+        expires_at: WallTime,
     },
 }
 
@@ -161,9 +166,23 @@ impl Effect {
                 object(part, value, Version { hlc: *hlc, ..version })
             }
             Delta::ObjectRemove { part } if is_version(part) => None,
-            Delta::ObjectPut { .. } | Delta::CounterTotals { .. } | Delta::CounterFloors { .. } => {
-                return Self::Updates;
+            Delta::Field(delta) if delta.is_purge() => return Self::Invisible,
+            Delta::Field(delta) if delta.is_assignment() => delta.value.clone().map(|json| Value::Field {
+                json,
+                expires_at: delta.expires_at,
+            }),
+            Delta::CollectionTtl(_, delta)
+                if !matches!(**delta, TtlDelta::Set { .. } | TtlDelta::Restart { .. }) =>
+            {
+                return Self::Invisible;
             }
+            Delta::ObjectPut { .. }
+            | Delta::CounterTotals { .. }
+            | Delta::CounterFloors { .. }
+            | Delta::Counter(_)
+            | Delta::RegisterRenewal(_)
+            | Delta::Field(_)
+            | Delta::CollectionTtl(..) => return Self::Updates,
             Delta::Bounded(delta) => match **delta {
                 BoundedDelta::Update { added: 0, .. } => return Self::Invisible,
                 _ => return Self::Updates,

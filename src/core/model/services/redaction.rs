@@ -252,6 +252,26 @@ pub struct PendingErasure {
 }
 
 impl PendingErasure {
+    /// Assembles erasures from their stored parts, which must be in key order. Also returns the
+    /// parts that belong to no job.
+    #[must_use]
+    pub fn assemble(
+        parts: Vec<(ErasureId, ErasurePart)>,
+        count: PartitionCount,
+    ) -> (Vec<Self>, Vec<(ErasureId, ErasurePart)>) {
+        let mut erasures: Vec<Self> = Vec::new();
+        let mut orphans = Vec::new();
+        for (id, part) in parts {
+            let current = erasures.last_mut().filter(|erasure| erasure.id == id);
+            match (part, current) {
+                (ErasurePart::Job(job), _) => erasures.push(Self::new(id, job, count)),
+                (part, Some(erasure)) => erasure.add(part),
+                (part, None) => orphans.push((id, part)),
+            }
+        }
+        (erasures, orphans)
+    }
+
     #[must_use]
     pub fn new(id: ErasureId, job: ErasureJob, count: PartitionCount) -> Self {
         Self {

@@ -5,6 +5,7 @@ use crate::model::objects::ObjectStorage;
 use crate::model::objects::lock::Lock;
 use crate::model::objects::object::{ACL, ObjectBytes, ObjectVersion};
 use crate::model::records::BoundedOperation;
+use crate::model::records::rows::{Collection, FieldUpdate, TtlTarget};
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::results::ObjectView;
 use crate::model::services::feed::{Event, Value};
@@ -63,6 +64,8 @@ pub fn transactions(namespace: &Namespace, Event { row, value, .. }: &Event) -> 
         )
     };
     let parts = Vec::from_iter(row.sub_key.clone());
+    let collection = Collection::for_type(row.record.record_type);
+    let set_collection_ttl = Operation::Expire(row.record.record_type, TtlTarget::RestoredCollection);
     let (operation, expires_at) = match value.clone() {
         Some(Value::Object(_)) => return Vec::new(),
         // A write with an empty causal context becomes a sibling.
@@ -103,13 +106,16 @@ pub fn transactions(namespace: &Namespace, Event { row, value, .. }: &Event) -> 
             },
             expires_at,
         ),
-        Some(Value::Field { json, expires_at }) => (
-            Operation::UpdateMap {
+        Some(Value::Field { json, expires_at }) => {
+            let update = FieldUpdate {
                 set: parts.into_iter().zip([json]).collect(),
-                remove: Vec::new(),
-            },
-            expires_at,
-        ),
+                ..FieldUpdate::default()
+            };
+            let collection = collection.unwrap_or(Collection::Map);
+            (Operation::update_fields(collection, update), expires_at)
+        }
+        Some(Value::CollectionTtl { expires_at }) => (set_collection_ttl, Some(expires_at)),
+        None if collection.is_some() && parts.is_empty() => (set_collection_ttl, None),
         Some(Value::Flag { enabled, expires_at }) => (Operation::PutFlag { enabled }, expires_at),
         None => (Operation::deleting(row), None),
     };

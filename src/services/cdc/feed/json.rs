@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use atoll_core::model::cluster::placement::PlacementId;
 use atoll_core::model::ids::{RegionId, SubKey};
 use atoll_core::model::records::change::Content;
+use atoll_core::model::records::rows::Collection;
 use atoll_core::model::records::{RecordType, Version};
 use atoll_core::model::results::ObjectView;
 use atoll_core::model::services::{Event, Resolution, Value};
@@ -102,6 +103,7 @@ struct Contents<'a> {
 #[serde(rename_all = "snake_case")]
 enum Data<'a> {
     Value(Box<RawValue>),
+    Score(Box<RawValue>),
     ValueBase64(String),
     Object(Object<'a>),
 }
@@ -130,17 +132,29 @@ impl<'a> ChangeJson<'a> {
                 .filter(|resolution| *resolution != Resolution::Purged)
                 .map(Into::into),
         });
+        let is_collection = event.row.sub_key.is_none() && Collection::for_type(record.record_type).is_some();
+        let op = match event.value {
+            _ if is_collection => "expire",
+            Some(_) => "put",
+            None => "delete",
+        };
+        let mut contents = event.value.as_ref().map(Contents::new).unwrap_or_default();
+        if record.record_type == RecordType::SortedSet
+            && let Some(Data::Value(score)) = contents.data.take()
+        {
+            contents.data = Some(Data::Score(score));
+        }
         Self {
-            op: if event.value.is_some() { "put" } else { "delete" },
+            op,
             namespace,
             r#type: record.record_type.name(),
             key: record.key.as_str(),
             part: event.row.sub_key.as_ref().map(match record.record_type {
-                RecordType::Set => Part::Member,
+                RecordType::Set | RecordType::SortedSet => Part::Member,
                 RecordType::Map => Part::Field,
                 _ => Part::VersionId,
             }),
-            contents: event.value.as_ref().map(Contents::new).unwrap_or_default(),
+            contents,
             source: source.unwrap_or(Source::Snapshot { snapshot: true }),
         }
     }
@@ -168,6 +182,7 @@ impl<'a> Contents<'a> {
                     ..Self::default()
                 };
             }
+            Value::CollectionTtl { expires_at } => (None, &Some(*expires_at)),
             Value::Member { expires_at } => (None, expires_at),
             Value::Counter { value, expires_at } => (to_raw_value(value).ok(), expires_at),
             Value::Flag { enabled, expires_at } => (to_raw_value(enabled).ok(), expires_at),

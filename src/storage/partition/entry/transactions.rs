@@ -44,7 +44,7 @@ impl EntryBuilder<'_> {
 
     /// Combines transactions into one commit from `origin`, with timestamps starting at `hlc`.
     ///
-    /// Stops early once the entry reaches its limit on bytes read from storage.
+    /// Stops early once the entry reaches its limit on bytes read from storage or repeated.
     /// [`Self::read_bytes`] has one element per processed transaction, and the caller must requeue
     /// the remaining transactions.
     pub fn add_writes<'s>(
@@ -58,7 +58,7 @@ impl EntryBuilder<'_> {
             hlc > self.state.last_hlc,
             "invariant 4: timestamps must increase within a partition"
         );
-        let mut preparation = Preparation::begin(origin, &self.state.vector, hlc, now);
+        let mut preparation = Preparation::begin(origin, &self.state.vector, hlc, now).at_level(self.level);
         let mut keyed_write = None;
         for transaction in transactions {
             let read_before = self.workspace.read_bytes();
@@ -68,7 +68,7 @@ impl EntryBuilder<'_> {
             }
             self.read_bytes.push(self.workspace.read_bytes() - read_before);
             self.results.push(result);
-            if self.is_read_budget_spent() {
+            if self.is_read_budget_spent() || preparation.is_full() {
                 break;
             }
         }

@@ -3,15 +3,17 @@
 //!
 //! A rejected request leaves the commit and the overlay unchanged.
 
+mod collections;
 mod import;
 
-use std::borrow::Cow;
 use std::iter::once;
 use std::sync::Arc;
 
 use crate::inject_bug;
 use crate::model::causality::{VersionVector, are_predecessors_stable};
+use crate::model::cluster::FeatureLevel;
 use crate::model::ids::{ReplicaId, SubKey};
+use crate::model::limits;
 use crate::model::namespaces::usage::{Growth, QuotaExceeded};
 use crate::model::objects::import::{ImportFlag, without_mark};
 use crate::model::objects::lock::{Lock, LockChange, LockRejection};
@@ -23,7 +25,7 @@ use crate::model::records::change::{Change, Commit, Delta};
 use crate::model::records::idempotency::Outcome;
 use crate::model::records::overlay::{ApplyError, RowSource, Workspace};
 use crate::model::records::record::{RecordId, RecordType, RowId, Version};
-use crate::model::records::rows::{ObjectSummary, Purge, Row, Summary};
+use crate::model::records::rows::{Collection, FieldUpdate, ObjectSummary, Purge, Row, Summary};
 use crate::model::request::{
     Applied, BatchRejection, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest,
 };
@@ -39,6 +41,10 @@ pub struct Preparation {
     /// Change in storage usage caused by the current transaction, or `None` if it is not being
     /// measured.
     growth: Option<Growth>,
+    /// The feature level whose deltas the commit may use.
+    level: FeatureLevel,
+    /// Size of the stored data that the commit's changes repeat, and that no request accounts for.
+    repeated_bytes: usize,
 }
 
 impl Preparation {
@@ -60,7 +66,21 @@ impl Preparation {
             now,
             is_over_quota: false,
             growth: None,
+            level: FeatureLevel::OLDEST,
+            repeated_bytes: 0,
         }
+    }
+
+    /// Allows the deltas of `level` where earlier levels have an alternative.
+    #[must_use]
+    pub fn at_level(self, level: FeatureLevel) -> Self {
+        Self { level, ..self }
+    }
+
+    /// Returns whether the commit repeats so much stored data that no transaction may be added.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.repeated_bytes >= limits::COMMIT_REPEATED_BYTES
     }
 
     /// Starts a new commit whose timestamps continue after the timestamps of this commit. The new
@@ -68,7 +88,7 @@ impl Preparation {
     #[must_use]
     pub fn restart(&self, vector: &VersionVector) -> Self {
         let hlc = self.commit.hlc.plus(self.commit.changes.len() as u64);
-        Self::begin(self.commit.origin, vector, hlc, self.now)
+        Self::begin(self.commit.origin, vector, hlc, self.now).at_level(self.level)
     }
 
     /// Returns the commit, or `None` if it has no changes.
@@ -91,17 +111,28 @@ impl Preparation {
         writes: &[WriteRequest],
         exceeded: &[QuotaExceeded],
     ) -> Result<Result<Outcome, QuotaExceeded>, ApplyError<S::Error>> {
-        // A single write is rejected before it changes anything, so it needs an undo log only if
-        // its growth matters.
-        if writes.len() > 1 || !exceeded.is_empty() || self.growth.is_some() {
+        // Any other single write is rejected before it changes anything, so it needs an undo log
+        // only if its growth matters.
+        let can_fail_late =
+            writes.len() > 1 || writes.iter().any(|write| write.operation.repeats_stored_data());
+        if can_fail_late || !exceeded.is_empty() || self.growth.is_some() {
             workspace.begin_batch();
         }
         self.is_over_quota = !exceeded.is_empty();
         let changes = self.commit.changes.len();
         let mut results = Vec::with_capacity(writes.len());
+        let mut repeated_bytes = 0;
         for (position, write) in writes.iter().enumerate() {
             let first = self.commit.changes.len();
-            match self.execute(workspace, write)? {
+            let mut result = self.execute(workspace, write)?;
+            if write.operation.repeats_stored_data() {
+                let bytes: usize = self.commit.changes[first..].iter().map(Change::size_bytes).sum();
+                repeated_bytes += bytes.saturating_sub(write.size_bytes());
+            }
+            if repeated_bytes > limits::TRANSACTION_REPEATED_BYTES_MAX {
+                result = Err(WriteRejection::RepeatLimitExceeded);
+            }
+            match result {
                 Ok(applied) => {
                     self.add_notifications(first, write);
                     results.push(applied);
@@ -122,6 +153,7 @@ impl Preparation {
         if let Some(growth) = &mut self.growth {
             *growth = workspace.batch_growth();
         }
+        self.repeated_bytes += repeated_bytes;
         workspace.undo = None;
         Ok(Ok(Ok(results)))
     }
@@ -180,6 +212,9 @@ impl Preparation {
         }
         match &request.operation {
             Operation::UpdateSet { add, remove } => {
+                if !add.is_empty() {
+                    self.restart_if_expired(workspace, &request.record(), Collection::Set)?;
+                }
                 let removals = remove
                     .iter()
                     .cloned()
@@ -191,13 +226,17 @@ impl Preparation {
                 self.write_parts(workspace, request, removals.chain(additions))
             }
             Operation::UpdateMap { set, remove } => {
-                let removals = remove.iter().cloned().map(|field| Delta::FieldRemove { field });
-                let additions = set
-                    .iter()
-                    .cloned()
-                    .map(|(field, value)| Delta::FieldPut { field, value }.until(request.expires_at));
-                self.write_parts(workspace, request, removals.chain(additions))
+                let update = FieldUpdate {
+                    remove: remove.clone(),
+                    set: set.clone(),
+                    increment: Vec::new(),
+                };
+                self.update_fields(workspace, request, Collection::Map, &update)
             }
+            Operation::UpdateFields(collection, update) => {
+                self.update_fields(workspace, request, *collection, update)
+            }
+            Operation::Expire(_, target) => self.expire(workspace, request, target),
             Operation::UpdateUpload { set, remove } => {
                 let removals = remove.iter().cloned().map(|part| Delta::UploadRemove { part });
                 let additions = set
@@ -231,7 +270,7 @@ impl Preparation {
             }
             Operation::Import { import, id, change } => self.import(workspace, request, *import, id, change),
             Operation::Drop(collection) => self.write_if_stored(workspace, request, Delta::Drop(*collection)),
-            Operation::Sweep(purge) => self.write_if_stored(workspace, request, Delta::Purge(purge.clone())),
+            Operation::Sweep(purge) => self.sweep(workspace, request, purge),
             Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff),
             Operation::LockObject { id, change } => self.lock_version(workspace, request, id, *change),
             Operation::TagObject { id, timestamp, tags } => {
@@ -345,8 +384,9 @@ impl Preparation {
         cutoff: &VersionVector,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let mut version = None;
-        if let Some(id) = request.row()
-            && let Some(row) = workspace.row(&id)?
+        // The row of a collection that has no sub-key holds its TTL.
+        let id = request.row().unwrap_or_else(|| request.record().row());
+        if let Some(row) = workspace.row(&id)?
             && let Some(delta) = row.erasure(id.sub_key.as_ref(), cutoff)
         {
             if let Err(locked) = Lock::of_row(Some(row)).check_removal(request.lock_time) {
@@ -570,12 +610,18 @@ impl Preparation {
             Some(row) if row.record_type() == record.record_type => row,
             _ => &empty_row,
         };
-        // An addition builds on the visible value. A delete also removes expired values.
-        let row = match request.operation {
-            Operation::AddCounter { .. } => row.visible_at(self.now, None),
-            _ => Cow::Borrowed(row),
+        let prepared = match (row, &request.operation) {
+            (Row::Counter(counter), &Operation::AddCounter { amount }) => counter
+                .add(
+                    self.commit.origin,
+                    amount,
+                    request.expires_at,
+                    (self.now, self.level),
+                )
+                .map_err(WriteRejection::from),
+            _ => row.rules().prepare(request, self.commit.origin),
         };
-        let delta = match row.rules().prepare(request, self.commit.origin) {
+        let delta = match prepared {
             Ok(delta) => delta,
             Err(rejection) => return Ok(Err(rejection)),
         };
@@ -626,15 +672,24 @@ impl Preparation {
             }
             version = Some(self.push(workspace, record.clone(), delta)?);
         }
-        let tag = match request.row() {
-            Some(only) => workspace.visible_row(&only, self.now)?,
-            None => None,
-        };
         Ok(Ok(Applied {
             version,
-            tag: tag.and_then(|row| row.entity_tag(self.now)),
+            tag: self.tag_after(workspace, request)?,
             effect: WriteEffect::Parts { added, removed },
         }))
+    }
+
+    /// Returns the entity tag of the request's row, or `None` if it is absent or there are several.
+    fn tag_after<S: RowSource>(
+        &self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+    ) -> Result<Option<String>, S::Error> {
+        let Some(only) = request.row() else {
+            return Ok(None);
+        };
+        let row = workspace.visible_row(&only, self.now)?;
+        Ok(row.and_then(|row| row.entity_tag(self.now)))
     }
 
     fn push<S: RowSource>(

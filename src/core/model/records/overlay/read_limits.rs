@@ -62,6 +62,11 @@ fn limited_rows(write: &WriteRequest) -> Vec<RowId> {
                 .map(|field| write.record().sub_row(field.clone()))
                 .collect()
         }
+        Operation::UpdateFields(_, update) => {
+            let parts = update.parts();
+            parts.map(|part| write.record().sub_row(part.clone())).collect()
+        }
+        Operation::Expire(..) => Vec::from_iter(write.row()),
         _ => Vec::new(),
     }
 }

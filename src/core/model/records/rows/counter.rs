@@ -10,6 +10,8 @@
 //!
 //! A region *folds* the stable contributions of its retired incarnations into one contribution, so
 //! that restarts do not grow the row (decision 0072).
+//!
+//! From feature level 3, the row also stores its [TTL changes](super::counter_ttl).
 
 use std::collections::BTreeMap;
 
@@ -17,9 +19,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
 use crate::model::causality::{Dot, VersionVector};
+use crate::model::cluster::FeatureLevel;
 use crate::model::ids::{RegionId, ReplicaId};
-use crate::model::records::change::{ChangeMeta, has_expired};
+use crate::model::records::change::{ChangeMeta, Replaces, has_expired, latest_expiration};
 use crate::model::records::record::{RowId, Version};
+use crate::model::records::rows::counter_ttl::{Addition, CounterDelta, CounterTtl, CounterTtls, HeldValue};
 use crate::model::records::rows::{
     Delta, JoinedVectors, LosingVersion, Operation, Purge, Row, RowRules, Summary,
 };
@@ -28,7 +32,7 @@ use crate::model::time::WallTime;
 
 /// Sums of increments and of decrements. The totals of one contribution grow together, so the
 /// lexicographic order is their chronological order.
-type Totals = (u64, u64);
+pub(super) type Totals = (u64, u64);
 
 /// A replica with its increment and decrement totals.
 pub(crate) type ReplicaTotals = (ReplicaId, u64, u64);
@@ -38,6 +42,8 @@ pub(crate) type ReplicaTotals = (ReplicaId, u64, u64);
 pub struct CounterRow {
     /// One contribution per replica, sorted by replica.
     contributions: Vec<Contribution>,
+    #[serde(skip)]
+    pub(super) ttls: CounterTtls,
 }
 
 /// Consecutive additions by one replica.
@@ -155,7 +161,9 @@ impl CounterRow {
     /// exclude expired additions.
     #[must_use]
     pub fn value(&self) -> i128 {
-        self.live().map(Contribution::value).fold(0, i128::saturating_add)
+        let held = self.ttls.held().into_values().map(|held| held.value);
+        let added = self.live().map(Contribution::value);
+        added.chain(held).fold(0, i128::saturating_add)
     }
 
     fn live(&self) -> impl Iterator<Item = &Contribution> {
@@ -181,7 +189,7 @@ impl CounterRow {
     /// Such a counter is treated as absent, and resetting it is a no-op.
     #[must_use]
     pub(crate) fn is_reset(&self) -> bool {
-        self.live().next().is_none()
+        self.live().next().is_none() && self.ttls.held().is_empty()
     }
 
     /// Returns the unquoted entity tag, or `None` if the counter is absent. The tag is a hash of
@@ -211,6 +219,9 @@ impl CounterRow {
                 hasher.update(&number.to_le_bytes());
             }
         }
+        for HeldValue { first, totals, value } in self.ttls.held().into_values() {
+            hasher.update(format!("{first}:{}:{}:{value};", totals.0, totals.1).as_bytes());
+        }
         Some(hasher.finalize().to_hex()[..TAG_DIGITS].to_owned())
     }
 
@@ -218,17 +229,21 @@ impl CounterRow {
     /// TTL concurrently, this is the latest of their expiration times.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallTime> {
-        self.live()
-            .flat_map(|live| live.expirations.keys().copied())
-            .max()
+        let added = self
+            .live()
+            .flat_map(|live| live.expirations.keys().copied().map(Some));
+        let changed = self.ttls.expirations().map(|(_, expires_at)| expires_at);
+        latest_expiration(added.chain(changed)).filter(|_| !self.is_reset())
     }
 
     /// Returns the contributions whose first addition `cutoff` covers, even if they were reset.
     pub(super) fn started_within(&self, cutoff: &VersionVector) -> Self {
-        let mut row = self.clone();
-        row.contributions
-            .retain(|contribution| cutoff.covers(&contribution.first));
-        row
+        let mut contributions = self.contributions.clone();
+        contributions.retain(|contribution| cutoff.covers(&contribution.first));
+        Self {
+            contributions,
+            ttls: CounterTtls::default(),
+        }
     }
 
     /// Returns the totals of each contribution that still counts. A reset stores them as floors,
@@ -246,22 +261,75 @@ impl CounterRow {
         }
     }
 
-    /// Applies the expirations that have taken effect at `now`. The result is only for reading.
-    pub(super) fn hide_expired(&mut self, now: WallTime) {
-        for contribution in &mut self.contributions {
-            let floor = contribution.expired_floor(now);
-            contribution.raise_floor(floor.map(|floor| (floor, contribution.first)));
+    /// Returns the floors that have taken effect by expiration at `now`.
+    fn expired_floors(&self, now: WallTime) -> Vec<ReplicaTotals> {
+        let mut times = self.live().flat_map(|live| live.expirations.keys());
+        // This includes the additions that have no expiration because they were concurrent with the
+        // TTL. The counter would otherwise continue without a TTL.
+        if self.ttls.have_expired(now) && times.all(|at| has_expired(Some(*at), now)) {
+            return self.floors_for_reset();
         }
+        let floor_of = |live: &Contribution| Some(live.with_replica(live.expired_floor(now)?));
+        self.live().filter_map(floor_of).collect()
     }
 
-    /// Returns the delta by which `origin` adds `amount`. An existing expiration takes precedence
-    /// over `expires_at`, so that additions do not extend a rate-limit window.
+    /// Applies the expirations that have taken effect at `now`. The result is only for reading.
+    pub(super) fn hide_expired(&mut self, now: WallTime) {
+        for (replica, increments, decrements) in self.expired_floors(now) {
+            if let Some(contribution) = self.contribution_mut(replica) {
+                contribution.raise_floor(Some(((increments, decrements), contribution.first)));
+            }
+        }
+        self.ttls.discard(&self.ttls.expired(now));
+    }
+
+    fn visible_at(&self, now: WallTime) -> Self {
+        let mut visible = self.clone();
+        visible.hide_expired(now);
+        visible
+    }
+
+    /// Returns the delta by which `origin` adds `amount`, or `None` if `amount` is 0. An existing
+    /// expiration takes precedence over `expires_at`, so that additions do not extend a rate-limit
+    /// window.
+    pub(crate) fn add(
+        &self,
+        origin: ReplicaId,
+        amount: i64,
+        expires_at: Option<WallTime>,
+        (now, level): (WallTime, FeatureLevel),
+    ) -> Result<Option<Delta>, CounterOverflow> {
+        if amount == 0 {
+            return Ok(None);
+        }
+        let visible = self.visible_at(now);
+        let addition = visible.addition(origin, amount, expires_at)?;
+        let stores_ttls = level >= FeatureLevel::V3 || !self.ttls.is_empty();
+        let sets_ttl = stores_ttls && expires_at.is_some() && visible.expires_at().is_none();
+        let follows_ttl = !self.ttls.is_empty() && visible.is_reset();
+        if !sets_ttl && !follows_ttl {
+            let (increments, decrements) = addition.totals;
+            return Ok(Some(Delta::CounterTotals {
+                increments,
+                decrements,
+                is_first: addition.is_first,
+                expiration: addition.expiration,
+            }));
+        }
+        let held = visible.ttls.held().into_values().collect();
+        Ok(Some(Delta::Counter(Box::new(CounterDelta {
+            ttl: sets_ttl.then_some(CounterTtl { expires_at, held }),
+            addition: Some(addition),
+            ..CounterDelta::reset(self.expired_floors(now))
+        }))))
+    }
+
     fn addition(
         &self,
         origin: ReplicaId,
         amount: i64,
         expires_at: Option<WallTime>,
-    ) -> Result<Delta, CounterOverflow> {
+    ) -> Result<Addition, CounterOverflow> {
         let local = self.live().find(|live| live.first.replica == origin);
         let (mut increments, mut decrements) = local.map(|local| local.totals).unwrap_or_default();
         let total = if amount >= 0 {
@@ -275,12 +343,41 @@ impl CounterRow {
             others.retain(|(replica, ..)| *replica != origin);
             CounterExpiration { at, others }
         });
-        Ok(Delta::CounterTotals {
-            increments,
-            decrements,
+        Ok(Addition {
+            totals: (increments, decrements),
             is_first: local.is_none(),
             expiration,
         })
+    }
+
+    /// Returns the delta that gives the counter a new expiration time, or `None` if it is absent.
+    pub(crate) fn renew(&self, now: WallTime, expires_at: Option<WallTime>) -> Option<Delta> {
+        let visible = self.visible_at(now);
+        let mut held = visible.ttls.held();
+        for live in visible.live() {
+            let earlier = held.get(&live.first.replica).map_or(0, |earlier| earlier.value);
+            let value = HeldValue {
+                first: live.first,
+                totals: live.totals,
+                value: earlier.saturating_add(live.value()),
+            };
+            held.insert(live.first.replica, value);
+        }
+        let held = held.into_values().collect();
+        let delta = CounterDelta {
+            ttl: Some(CounterTtl { expires_at, held }),
+            ..CounterDelta::reset(self.floors_for_reset())
+        };
+        (!visible.is_reset()).then(|| Delta::Counter(Box::new(delta)))
+    }
+
+    /// Returns the delta that resets `floors` and removes the TTLs, with the values that they hold.
+    pub(super) fn reset(&self, floors: Vec<ReplicaTotals>) -> Delta {
+        if self.ttls.is_empty() {
+            Delta::CounterFloors { floors }
+        } else {
+            Delta::Counter(Box::new(CounterDelta::reset(floors)))
+        }
     }
 
     /// Starts a contribution, which replaces the previous contribution of the same replica.
@@ -366,6 +463,25 @@ impl CounterRow {
             .any(|target| target.region == replica.region && target > replica)
     }
 
+    fn merge_addition(
+        &mut self,
+        totals: Totals,
+        is_first: bool,
+        expiration: Option<&CounterExpiration>,
+        change: &ChangeMeta<'_>,
+    ) {
+        // A late addition to a folded contribution is discarded, because its totals include the
+        // folded value.
+        let origin = change.dot.replica;
+        if is_first || (self.contribution_mut(origin).is_none() && !self.has_fold_after(origin)) {
+            self.start_contribution(change.dot);
+        }
+        self.merge_totals(origin, totals.0, totals.1);
+        if let Some(expiration) = expiration {
+            self.merge_expiration(expiration, totals, change);
+        }
+    }
+
     fn merge_expiration(&mut self, expiration: &CounterExpiration, totals: Totals, change: &ChangeMeta<'_>) {
         if let Some(own) = self.contribution_mut(change.dot.replica) {
             own.expire(expiration.at, totals);
@@ -396,16 +512,13 @@ impl RowRules for CounterRow {
                 decrements,
                 is_first,
                 expiration,
-            } => {
-                // A late addition to a folded contribution is discarded, because its totals include
-                // the folded value.
-                let origin = change.dot.replica;
-                if *is_first || (self.contribution_mut(origin).is_none() && !self.has_fold_after(origin)) {
-                    self.start_contribution(change.dot);
-                }
-                self.merge_totals(change.dot.replica, *increments, *decrements);
-                if let Some(expiration) = expiration {
-                    self.merge_expiration(expiration, (*increments, *decrements), change);
+            } => self.merge_addition((*increments, *decrements), *is_first, expiration.as_ref(), change),
+            Delta::Counter(delta) => {
+                self.merge_floors(&delta.floors, change);
+                self.ttls.merge(delta, change);
+                if let Some(addition) = &delta.addition {
+                    let expiration = addition.expiration.as_ref();
+                    self.merge_addition(addition.totals, addition.is_first, expiration, change);
                 }
             }
             Delta::CounterFloors { floors } => self.merge_floors(floors, change),
@@ -435,11 +548,12 @@ impl RowRules for CounterRow {
         let target = std::mem::take(&mut self.contributions);
         self.contributions = vectors.join(target, source.contributions, |contribution| contribution.first);
         self.contributions.sort_by_key(|contribution| contribution.first);
+        self.ttls.join(source.ttls, vectors);
         Some(Vec::new())
     }
 
     fn is_empty(&self) -> bool {
-        self.contributions.is_empty()
+        self.contributions.is_empty() && self.ttls.is_empty()
     }
 
     fn tag(&self, _: WallTime) -> Option<String> {
@@ -451,7 +565,8 @@ impl RowRules for CounterRow {
     }
 
     fn summary(&self) -> Option<Summary> {
-        (!self.is_reset()).then(|| Summary::single_row(self.expires_at().is_some()))
+        let can_expire = !self.expirations().is_empty() || self.ttls.tombstones().next().is_some();
+        (!self.is_reset()).then(|| Summary::single_row(can_expire))
     }
 
     /// Returns a fixed size, so adding to an existing counter consumes no quota.
@@ -463,7 +578,8 @@ impl RowRules for CounterRow {
         let times = self
             .live()
             .flat_map(|live| live.expirations.keys().map(|at| (live.first, *at)));
-        times.collect()
+        let changed = self.ttls.expirations().filter_map(|(dot, at)| Some((dot, at?)));
+        times.chain(changed).collect()
     }
 
     fn tombstones(&self) -> Vec<Dot> {
@@ -473,6 +589,7 @@ impl RowRules for CounterRow {
             .filter(|contribution| contribution.is_reset());
         let mut dots: Vec<Dot> = reset
             .filter_map(|contribution| contribution.reset.map(|(_, dot)| dot))
+            .chain(self.ttls.tombstones())
             .collect();
         dots.sort_unstable();
         dots.dedup();
@@ -481,10 +598,18 @@ impl RowRules for CounterRow {
 
     /// Resets expired additions first. A later purge removes the tombstones that the reset leaves.
     fn plan_purge(&self, id: &RowId, now: WallTime, stable: &VersionVector) -> Option<Delta> {
-        let expired = self
-            .live()
-            .filter_map(|live| Some(live.with_replica(live.expired_floor(now)?)));
-        let floors: Vec<ReplicaTotals> = expired.collect();
+        let floors = self.expired_floors(now);
+        let mut expired = self.ttls.expired(now);
+        let mut removed: Vec<Dot> = self.ttls.tombstones().chain(expired.clone()).collect();
+        removed.retain(|dot| stable.covers(dot));
+        expired.retain(|dot| !stable.covers(dot));
+        if !removed.is_empty() || !expired.is_empty() {
+            return Some(Delta::Counter(Box::new(CounterDelta {
+                replaces: Replaces::Exactly(removed),
+                expired,
+                ..CounterDelta::reset(floors)
+            })));
+        }
         if floors.is_empty() {
             Purge::plan(self, id, now, stable).map(Delta::Purge)
         } else {
@@ -501,16 +626,9 @@ impl RowRules for CounterRow {
         });
     }
 
-    fn prepare(&self, write: &WriteRequest, origin: ReplicaId) -> Result<Option<Delta>, WriteRejection> {
-        Ok(match write.operation {
-            Operation::AddCounter { amount } if amount != 0 => {
-                Some(self.addition(origin, amount, write.expires_at)?)
-            }
-            Operation::ResetCounter if !self.is_reset() => Some(Delta::CounterFloors {
-                floors: self.floors_for_reset(),
-            }),
-            _ => None,
-        })
+    fn prepare(&self, write: &WriteRequest, _: ReplicaId) -> Result<Option<Delta>, WriteRejection> {
+        let resets = write.operation == Operation::ResetCounter && !self.is_reset();
+        Ok(resets.then(|| self.reset(self.floors_for_reset())))
     }
 
     fn write_result(&self, _: Option<Version>, _: WallTime) -> (Option<String>, WriteEffect) {

@@ -12,7 +12,7 @@ use crate::model::records::change::{ConflictPolicy, Content, DOT_BYTES, Replaces
 use crate::model::records::record::RecordType;
 use crate::model::records::rows::bounded::BoundedDelta;
 use crate::model::records::rows::counter::{CounterExpiration, CounterFold};
-use crate::model::records::rows::{Collection, Purge};
+use crate::model::records::rows::{Collection, CounterDelta, FieldDelta, Purge, RegisterRenewal, TtlDelta};
 use crate::model::time::{Hlc, WallTime};
 
 /// Estimated encoded size of a replica ID with its counter totals.
@@ -110,6 +110,14 @@ pub enum Delta {
     },
     /// Changes a bounded counter.
     Bounded(Box<BoundedDelta>),
+    /// Changes the TTL of a register. This and the following variants require feature level 3.
+    RegisterRenewal(Box<RegisterRenewal>),
+    /// Changes a counter together with its TTL.
+    Counter(Box<CounterDelta>),
+    /// Changes a sorted set member, or a map field with increments or a renewal.
+    Field(Box<FieldDelta>),
+    /// Changes the TTL of a whole set, map or sorted set.
+    CollectionTtl(Collection, Box<TtlDelta>),
 }
 
 impl Delta {
@@ -117,10 +125,11 @@ impl Delta {
     #[must_use]
     pub fn record_type(&self) -> RecordType {
         match self {
-            Self::Register { .. } => RecordType::Register,
-            Self::CounterTotals { .. } | Self::CounterFloors { .. } | Self::CounterFold(_) => {
-                RecordType::Counter
-            }
+            Self::Register { .. } | Self::RegisterRenewal(_) => RecordType::Register,
+            Self::CounterTotals { .. }
+            | Self::CounterFloors { .. }
+            | Self::CounterFold(_)
+            | Self::Counter(_) => RecordType::Counter,
             Self::MemberAdd { .. } | Self::MemberAddUntil { .. } | Self::MemberRemove { .. } => {
                 RecordType::Set
             }
@@ -132,7 +141,8 @@ impl Delta {
             Self::UploadPut { .. } | Self::UploadRemove { .. } => RecordType::Upload,
             Self::Bounded(_) => RecordType::BoundedCounter,
             Self::Purge(purge) => purge.record_type,
-            Self::Drop(collection) => collection.record_type(),
+            Self::Drop(collection) | Self::CollectionTtl(collection, _) => collection.record_type(),
+            Self::Field(delta) => delta.collection.record_type(),
         }
     }
 
@@ -152,6 +162,7 @@ impl Delta {
             | Self::UploadPut { part, .. }
             | Self::UploadRemove { part } => Some(part),
             Self::Purge(purge) => purge.part.as_ref(),
+            Self::Field(delta) => Some(&delta.part),
             _ => None,
         }
     }
@@ -187,18 +198,22 @@ impl Delta {
     /// value.
     #[must_use]
     pub fn is_removal(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Self::CounterFloors { .. }
-                | Self::MemberRemove { .. }
-                | Self::FieldRemove { .. }
-                | Self::FlagRemove
-                | Self::ObjectRemove { .. }
-                | Self::UploadRemove { .. }
-                | Self::Purge(_)
-                | Self::CounterFold(_)
-                | Self::Drop(_)
-        ) || matches!(self, Self::Bounded(delta) if matches!(**delta, BoundedDelta::Remove(_)))
+            | Self::MemberRemove { .. }
+            | Self::FieldRemove { .. }
+            | Self::FlagRemove
+            | Self::ObjectRemove { .. }
+            | Self::UploadRemove { .. }
+            | Self::Purge(_)
+            | Self::CounterFold(_)
+            | Self::Drop(_) => true,
+            Self::Bounded(delta) => matches!(**delta, BoundedDelta::Remove(_)),
+            Self::Counter(delta) => delta.is_removal(),
+            Self::Field(delta) => delta.is_removal(),
+            Self::CollectionTtl(_, delta) => !matches!(**delta, TtlDelta::Set { .. }),
+            _ => false,
+        }
     }
 
     /// Returns the approximate size of the delta in a commit, excluding the record ID.
@@ -227,6 +242,9 @@ impl Delta {
             Self::Purge(purge) => (purge.expired.len() + purge.stable.len()) * DOT_BYTES,
             Self::CounterFold(fold) => (fold.sources.len() + 2) * DOT_BYTES,
             Self::Bounded(delta) => delta.size_bytes(),
+            Self::RegisterRenewal(renewal) => renewal.size_bytes(),
+            Self::Counter(delta) => delta.size_bytes(),
+            Self::Field(delta) => delta.size_bytes(),
             _ => SMALL_DELTA_BYTES,
         }
     }

@@ -5,13 +5,18 @@
 //! drop, and readers ignore the values that a drop has observed. A background sweep purges those
 //! values and then the marker. The marker's purge causally follows the other purges, so no region
 //! can see a dropped value again.
+//!
+//! The same row stores the [TTL of the whole collection](super::collection_ttl).
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::{Dot, VersionVector};
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::record::{RecordType, RowId};
-use crate::model::records::rows::{Delta, JoinedVectors, LosingVersion, Operation, Purge, Row, RowRules};
+use crate::model::records::rows::collection_ttl::{CollectionTtl, TtlPurge};
+use crate::model::records::rows::{
+    Delta, JoinedVectors, LosingVersion, Operation, Purge, PurgeTrigger, Row, RowRules, TtlDelta,
+};
 use crate::model::request::{Precondition, WriteRequest};
 use crate::model::time::{Hlc, WallTime};
 
@@ -20,15 +25,17 @@ use crate::model::time::{Hlc, WallTime};
 pub enum Collection {
     Set,
     Map,
+    SortedSet,
 }
 
 impl Collection {
-    /// Returns the collection for a record type, or `None` if the type is neither a set nor a map.
+    /// Returns the collection for a record type, or `None` if the type is not a collection.
     #[must_use]
     pub fn for_type(record_type: RecordType) -> Option<Self> {
         match record_type {
             RecordType::Set => Some(Self::Set),
             RecordType::Map => Some(Self::Map),
+            RecordType::SortedSet => Some(Self::SortedSet),
             _ => None,
         }
     }
@@ -38,22 +45,32 @@ impl Collection {
         match self {
             Self::Set => RecordType::Set,
             Self::Map => RecordType::Map,
+            Self::SortedSet => RecordType::SortedSet,
         }
     }
 }
 
-/// The drops of a set or map whose values have not all been purged.
+/// The TTL of a collection, and its drops whose values have not all been purged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropMarker {
     pub(super) collection: Collection,
     /// The dot and dependencies of each concurrent drop, sorted by dot.
     drops: Vec<(Dot, VersionVector)>,
+    #[serde(skip)]
+    pub(super) ttl: CollectionTtl,
 }
 
 impl DropMarker {
-    pub(super) fn new(collection: Collection) -> Self {
-        let drops = Vec::new();
-        Self { collection, drops }
+    pub(crate) fn new(collection: Collection) -> Self {
+        Self {
+            collection,
+            drops: Vec::new(),
+            ttl: CollectionTtl::default(),
+        }
+    }
+
+    pub(crate) fn collection(&self) -> Collection {
+        self.collection
     }
 
     /// Returns the marker that `row` holds, if any.
@@ -65,30 +82,113 @@ impl DropMarker {
         }
     }
 
-    /// Returns the dots of the values in `row` that were dropped.
-    pub(super) fn dropped_in(&self, row: &Row) -> Vec<Dot> {
-        let is_dropped = |value: &Dot| {
-            let hlc = Hlc::ZERO;
-            self.drops
-                .iter()
-                .any(|(dot, deps)| ChangeMeta { dot: *dot, hlc, deps }.has_seen(value))
-        };
-        row.dots().into_iter().filter(is_dropped).collect()
+    /// Returns the time at which the collection expires, or `None` if it has no TTL or has expired.
+    #[must_use]
+    pub fn expires_at(&self, now: WallTime) -> Option<WallTime> {
+        self.ttl.expires_at().filter(|_| !self.has_expired(now))
+    }
+
+    /// Returns whether the TTL of the whole collection has ended, which hides all values.
+    #[must_use]
+    pub fn has_expired(&self, now: WallTime) -> bool {
+        self.ttl.has_expired(now)
+    }
+
+    /// Returns the causal contexts of the drops and restarts that hide values.
+    fn hiding(&self) -> impl Iterator<Item = (Dot, &VersionVector)> {
+        let drops = self.drops.iter().map(|(dot, deps)| (*dot, deps));
+        drops.chain(self.ttl.effective_restarts())
+    }
+
+    /// Returns the causal contexts of the drops and restarts that cannot be undone.
+    fn sweepable(&self) -> impl Iterator<Item = (Dot, &VersionVector)> {
+        let drops = self.drops.iter().map(|(dot, deps)| (*dot, deps));
+        drops.chain(self.ttl.final_restarts())
+    }
+
+    /// Returns whether readers must ignore the value that has this dot.
+    pub(super) fn hides(&self, value: &Dot, now: WallTime) -> bool {
+        self.has_expired(now) || self.hiding().any(|context| has_observed(context, value))
+    }
+
+    /// Returns whether the marker can hide any value at `now`.
+    #[must_use]
+    pub fn hides_values(&self, now: WallTime) -> bool {
+        self.has_expired(now) || self.hiding().next().is_some()
+    }
+
+    /// Returns whether two states of a marker hide the same values. Absent markers hide nothing.
+    #[must_use]
+    pub fn hide_same_values(markers: [Option<&Self>; 2], now: WallTime) -> bool {
+        let [one, other] = markers.map(|marker| {
+            let has_expired = marker.is_some_and(|marker| marker.has_expired(now));
+            let contexts = marker.into_iter().flat_map(Self::hiding);
+            (has_expired, Vec::from_iter(contexts.map(|(dot, _)| dot)))
+        });
+        one == other
+    }
+
+    /// Returns whether the value that has this dot can be purged.
+    pub(crate) fn has_dropped(&self, value: &Dot) -> bool {
+        self.sweepable().any(|context| has_observed(context, value))
+    }
+
+    /// Returns the delta that sets or removes the TTL of a collection that has not expired.
+    pub(crate) fn set_ttl(&self, expires_at: Option<WallTime>, now: WallTime) -> Delta {
+        self.ttl_delta(self.ttl.set(expires_at, now))
+    }
+
+    /// Returns the delta that must precede a write, or `None` if the collection has not expired.
+    pub(crate) fn restart(&self, now: WallTime) -> Option<Delta> {
+        self.ttl.restart(now).map(|restart| self.ttl_delta(restart))
+    }
+
+    /// Returns the delta that removes the TTLs that `cutoff` covers, if there are any.
+    pub(super) fn erase_ttls(&self, cutoff: &VersionVector) -> Option<Delta> {
+        let erased: Vec<Dot> = self.ttl.ttl_dots().filter(|dot| cutoff.covers(dot)).collect();
+        (!erased.is_empty()).then(|| self.ttl_delta(TtlDelta::Purge(erased)))
+    }
+
+    fn ttl_delta(&self, delta: TtlDelta) -> Delta {
+        Delta::CollectionTtl(self.collection, Box::new(delta))
+    }
+
+    /// Returns the operation that removes the TTL together with the members, if there is a TTL.
+    pub(crate) fn drop_with_ttl(&self) -> Option<Operation> {
+        self.ttl
+            .ttl_dots()
+            .next()
+            .map(|_| Operation::Drop(self.collection))
+    }
+
+    pub(super) fn purge_triggers(&self) -> Vec<PurgeTrigger> {
+        let mut triggers = self.ttl.purge_triggers();
+        triggers.extend(self.sweepable().next().map(|_| PurgeTrigger::Drop));
+        triggers
     }
 
     /// Returns the write that purges the dropped values of a member or field, if it has any.
     #[must_use]
     pub fn sweep(&self, id: RowId, row: &Row) -> Option<WriteRequest> {
-        let dropped = self.dropped_in(row);
-        (!dropped.is_empty()).then(|| purge_write(id, dropped))
+        let is_dropped = |value: &Dot| self.has_dropped(value);
+        let dropped: Vec<Dot> = row.dots().into_iter().filter(is_dropped).collect();
+        let has_dropped_increments = row
+            .as_field()
+            .is_some_and(|field| !field.increments.floors_for(is_dropped).is_empty());
+        (!dropped.is_empty() || has_dropped_increments).then(|| purge_write(id, dropped))
     }
 
     /// Returns the write that purges this marker, which is stored in the row `id`. Every other row
     /// of the record must have been swept since the marker was read.
     #[must_use]
     pub fn finish_sweep(&self, id: RowId) -> WriteRequest {
-        purge_write(id, self.change_dots())
+        purge_write(id, self.sweepable().map(|(dot, _)| dot).collect())
     }
+}
+
+fn has_observed((dot, deps): (Dot, &VersionVector), value: &Dot) -> bool {
+    let hlc = Hlc::ZERO;
+    ChangeMeta { dot, hlc, deps }.has_seen(value)
 }
 
 fn purge_write(RowId { record, sub_key }: RowId, dots: Vec<Dot>) -> WriteRequest {
@@ -108,11 +208,16 @@ fn purge_write(RowId { record, sub_key }: RowId, dots: Vec<Dot>) -> WriteRequest
 
 impl RowRules for DropMarker {
     fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
+        if let Delta::CollectionTtl(_, delta) = delta {
+            self.ttl.merge(delta, change);
+            return Some(Vec::new());
+        }
         if *delta != Delta::Drop(self.collection) {
             return None;
         }
         // This drop has observed everything that its predecessors observed.
         self.drops.retain(|(dot, _)| !change.has_seen(dot));
+        self.ttl.remove(|dot| change.has_seen(dot));
         let position = self.drops.partition_point(|(dot, _)| *dot < change.dot);
         self.drops.insert(position, (change.dot, change.deps.clone()));
         Some(Vec::new())
@@ -122,11 +227,12 @@ impl RowRules for DropMarker {
         let source = Self::from_row(Some(source))?;
         self.drops = vectors.join(std::mem::take(&mut self.drops), source.drops, |(dot, _)| *dot);
         self.drops.sort_by_key(|(dot, _)| *dot);
+        self.ttl.join(source.ttl, vectors);
         Some(Vec::new())
     }
 
     fn is_empty(&self) -> bool {
-        self.drops.is_empty()
+        self.drops.is_empty() && self.ttl.is_empty()
     }
 
     fn tag(&self, _: WallTime) -> Option<String> {
@@ -141,7 +247,15 @@ impl RowRules for DropMarker {
         None
     }
 
+    fn plan_purge(&self, _: &RowId, now: WallTime, stable: &VersionVector) -> Option<Delta> {
+        Some(match self.ttl.plan_purge(now, stable)? {
+            TtlPurge::Change(delta) => self.ttl_delta(delta),
+            TtlPurge::Drop => Delta::Drop(self.collection),
+        })
+    }
+
     fn purge(&mut self, purge: &Purge) {
         self.drops.retain(|(dot, _)| !purge.names(dot));
+        self.ttl.remove(|dot| purge.names(dot));
     }
 }

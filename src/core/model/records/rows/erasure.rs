@@ -3,7 +3,7 @@
 //! Values are removed by their dots, like expired values. An ordinary delete would also remove the
 //! newer values in the row, and its new timestamp could win against a client's concurrent write.
 
-use crate::model::causality::VersionVector;
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::SubKey;
 use crate::model::objects::object::{NULL_VERSION, ObjectValue};
 use crate::model::records::rows::{Delta, Purge, Row, RowRules as _};
@@ -17,10 +17,13 @@ impl Row {
     #[must_use]
     pub fn erasure(&self, part: Option<&SubKey>, cutoff: &VersionVector) -> Option<Delta> {
         match (self, part) {
-            (Self::Dropped(_), _) => None,
+            (Self::Dropped(marker), _) => marker.erase_ttls(cutoff),
             (Self::Bounded(row), _) => row.removal(|created| cutoff.covers(created)),
             (Self::Counter(row), _) => {
                 let floors = row.started_within(cutoff).floors_for_reset();
+                if row.ttls.holds_value_within(cutoff) {
+                    return Some(row.reset(floors));
+                }
                 (!floors.is_empty()).then_some(Delta::CounterFloors { floors })
             }
             // The `null` version needs a tombstone, which ranks just above the erased version.
@@ -33,9 +36,7 @@ impl Row {
                 })
             }
             _ => {
-                let mut expired = self.dots();
-                let tombstones = self.rules().tombstones();
-                expired.retain(|dot| cutoff.covers(dot) && !tombstones.contains(dot));
+                let expired = self.written_within(cutoff);
                 (!expired.is_empty()).then(|| {
                     Delta::Purge(Purge {
                         record_type: self.record_type(),
@@ -48,9 +49,30 @@ impl Row {
         }
     }
 
-    /// Returns whether this is a counter that keeps erased totals until its reset is purged.
+    /// Returns the dots of the values that `cutoff` covers. A renewal counts as its original value.
+    fn written_within(&self, cutoff: &VersionVector) -> Vec<Dot> {
+        match self {
+            Self::Register(row) => row.written_within(cutoff),
+            Self::Field(row) | Self::Score(row) => row.written_within(cutoff),
+            _ => {
+                let mut dots = self.dots();
+                let tombstones = self.rules().tombstones();
+                dots.retain(|dot| cutoff.covers(dot) && !tombstones.contains(dot));
+                dots
+            }
+        }
+    }
+
+    /// Returns whether the row keeps erased totals until a reset or a floor is purged.
     #[must_use]
     pub fn has_erased_totals(&self, cutoff: &VersionVector) -> bool {
-        matches!(self, Self::Counter(row) if !row.started_within(cutoff).tombstones().is_empty())
+        match self {
+            Self::Counter(row) => !row.started_within(cutoff).tombstones().is_empty(),
+            Self::Field(row) | Self::Score(row) => {
+                let mut floors = row.increments.unused_floors();
+                floors.any(|(_, dot)| cutoff.covers(&dot))
+            }
+            _ => false,
+        }
     }
 }

@@ -5,20 +5,28 @@
 //! Readers get the value with the highest timestamp. Equal values do not conflict: each keeps its
 //! dot, and neither is reported as losing.
 //!
+//! A numeric field also has [increments](super::increments), which are added to the assigned value.
+//! A sorted set member is a numeric field whose value is its score (decision 0155).
+//!
 //! Other record types reuse these rules with different value types through [`FieldValue`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::Dot;
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::limits;
-use crate::model::records::change::ChangeMeta;
-use crate::model::records::record::Version;
+use crate::model::records::change::{ChangeMeta, latest_expiration};
+use crate::model::records::record::{RowId, Version};
+use crate::model::records::rows::increments::Increments;
 use crate::model::records::rows::{
-    Delta, JoinedVectors, LosingVersion, LossReason, LostValue, Purge, Row, RowRules,
+    Collection, Delta, FieldDelta, FieldWriter, JoinedVectors, LosingVersion, LossReason, LostValue, Number,
+    Purge, Row, RowRules,
 };
 use crate::model::time::{Hlc, WallTime};
+
+/// Size that the increments of a field count toward quotas.
+const INCREMENTS_BYTES: u64 = 8;
 
 /// Value type of a row with map field semantics. Each record type uses a distinct value type.
 pub trait FieldValue: Clone + PartialEq {
@@ -56,6 +64,11 @@ pub trait FieldValue: Clone + PartialEq {
     fn entity_tag(row: &FieldRow<Self>) -> Option<String> {
         row.entity_tag()
     }
+
+    /// Returns the delta that purges the row's stable floors, if it has any.
+    fn purge_floors(_row: &FieldRow<Self>, _id: &RowId, _stable: &VersionVector) -> Option<Delta> {
+        None
+    }
 }
 
 impl FieldValue for Bytes {
@@ -63,13 +76,14 @@ impl FieldValue for Bytes {
         match delta {
             Delta::FieldPut { value, .. } | Delta::FieldPutUntil { value, .. } => Some(Some(value)),
             Delta::FieldRemove { .. } => Some(None),
+            Delta::Field(delta) => Some(delta.value.as_ref()),
             _ => None,
         }
     }
 
     fn downcast_row(row: Row) -> Option<FieldRow> {
         match row {
-            Row::Field(row) => Some(row),
+            Row::Field(row) | Row::Score(row) => Some(row),
             _ => None,
         }
     }
@@ -80,6 +94,15 @@ impl FieldValue for Bytes {
 
     fn counted_bytes(&self) -> Option<u64> {
         Some(self.len() as u64)
+    }
+
+    fn purge_floors(stored: &FieldRow, id: &RowId, stable: &VersionVector) -> Option<Delta> {
+        let writer = FieldWriter {
+            collection: Collection::for_type(id.record.record_type)?,
+            part: id.sub_key.as_ref()?,
+            stored,
+        };
+        writer.purge_floors(stable)
     }
 }
 
@@ -93,6 +116,9 @@ pub struct FieldVersion<V = Bytes> {
     pub value: V,
     /// Expiration time, or `None` if the value has no TTL.
     pub expires_at: Option<WallTime>,
+    /// If a TTL change wrote the value again, the change that first wrote it.
+    #[serde(skip)]
+    pub original: Option<Dot>,
 }
 
 impl<V: FieldValue> FieldVersion<V> {
@@ -104,8 +130,13 @@ impl<V: FieldValue> FieldVersion<V> {
         }
         Version {
             hlc: self.hlc,
-            region: self.dot.replica.region,
+            region: self.written_by().replica.region,
         }
+    }
+
+    /// Returns the change that first wrote the value.
+    pub(super) fn written_by(&self) -> Dot {
+        self.original.unwrap_or(self.dot)
     }
 
     fn rank(&self) -> (Version, Dot) {
@@ -117,13 +148,71 @@ impl<V: FieldValue> FieldVersion<V> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldRow<V = Bytes> {
     /// Concurrent values, sorted from lowest to highest timestamp.
-    versions: Vec<FieldVersion<V>>,
+    pub(super) versions: Vec<FieldVersion<V>>,
+    #[serde(skip)]
+    pub(super) increments: Increments,
 }
 
 impl<V> Default for FieldRow<V> {
     fn default() -> Self {
-        let versions = Vec::new();
-        Self { versions }
+        Self {
+            versions: Vec::new(),
+            increments: Increments::default(),
+        }
+    }
+}
+
+impl FieldRow {
+    /// Returns the JSON text that readers see, or `None` if the field is absent. Increments are
+    /// ignored if a concurrent assignment has won with a value that is not a number.
+    #[must_use]
+    pub fn value(&self) -> Option<Bytes> {
+        let assigned = self.visible().map(|version| &version.value);
+        let Some(total) = self.increments.total() else {
+            return assigned.cloned();
+        };
+        let Some(base) = assigned.map_or(Some(Number::ZERO), |json| Number::parse(json)) else {
+            return assigned.cloned();
+        };
+        Some(base.saturating_add(total).to_string().into())
+    }
+
+    /// Returns the version of the value, or `None` if the field is absent or has increments.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        let is_assigned = self.increments.sums().next().is_none();
+        self.visible().filter(|_| is_assigned).map(FieldVersion::version)
+    }
+
+    /// Returns the time at which the visible value expires, or `None` if it has no TTL.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<WallTime> {
+        let winner = self.visible().map(FieldVersion::written_by);
+        let renewals = self
+            .versions
+            .iter()
+            .filter(|version| Some(version.written_by()) == winner);
+        let assigned = renewals.map(|version| version.expires_at);
+        let incremented = self.increments.sums().map(|(_, expires_at)| expires_at);
+        latest_expiration(assigned.chain(incremented))
+    }
+
+    /// Returns whether the row stores sums or floors.
+    pub(crate) fn has_increments(&self) -> bool {
+        !self.increments.is_empty()
+    }
+
+    /// Returns the dots of the values and sums that were written or renewed within `cutoff`.
+    pub(super) fn written_within(&self, cutoff: &VersionVector) -> Vec<Dot> {
+        let covered = self
+            .versions
+            .iter()
+            .filter(|version| cutoff.covers(&version.written_by()) || cutoff.covers(&version.dot));
+        let sums = self.increments.sums().map(|(dot, _)| dot);
+        covered
+            .map(|version| version.dot)
+            .chain(sums.filter(|dot| cutoff.covers(dot)))
+            .collect()
     }
 }
 
@@ -144,13 +233,42 @@ impl<V: FieldValue> FieldRow<V> {
         expires_at: Option<WallTime>,
     ) -> Option<LosingVersion> {
         self.remove(change);
-        let previously_visible = self.versions.last().map(|version| version.dot);
-        let incoming = FieldVersion {
+        self.insert(FieldVersion {
             dot: change.dot,
             hlc: change.hlc,
             value: value.clone(),
             expires_at,
-        };
+            original: None,
+        })
+    }
+
+    fn merge_field_delta(
+        &mut self,
+        delta: &FieldDelta,
+        value: Option<&V>,
+        change: &ChangeMeta<'_>,
+    ) -> Option<LosingVersion> {
+        let is_replaced = |dot: &Dot| delta.replaces.includes(dot, change);
+        self.versions.retain(|version| !is_replaced(&version.dot));
+        self.increments.remove_sums(is_replaced);
+        self.increments.merge(&delta.increments, change, delta.expires_at);
+        let (original, hlc) = delta.original.unzip();
+        let lost = self.insert(FieldVersion {
+            dot: change.dot,
+            hlc: hlc.unwrap_or(change.hlc),
+            value: value?.clone(),
+            expires_at: delta.expires_at,
+            original,
+        });
+        // Any conflict of a renewed value was reported when the value first arrived.
+        lost.filter(|_| original.is_none())
+    }
+
+    /// Adds a value that is concurrent with all stored values, and returns the value that became
+    /// hidden.
+    fn insert(&mut self, incoming: FieldVersion<V>) -> Option<LosingVersion> {
+        let incoming_dot = incoming.dot;
+        let previously_visible = self.versions.last().map(|version| version.dot);
         let position = self
             .versions
             .partition_point(|version| version.rank() < incoming.rank());
@@ -160,7 +278,7 @@ impl<V: FieldValue> FieldRow<V> {
             None => return None,
             // The incoming value ranks highest and hides the previously visible value.
             Some(before) if position == self.versions.len() - 1 => before,
-            Some(_) => change.dot,
+            Some(_) => incoming_dot,
         };
         let hidden = self.versions.iter().find(|version| version.dot == hidden_dot)?;
         (hidden.value != winner.value).then(|| LosingVersion {
@@ -175,6 +293,14 @@ impl<V: FieldValue> FieldRow<V> {
     pub fn remove(&mut self, change: &ChangeMeta<'_>) {
         inject_bug!(KeepRemovedField, return);
         self.versions.retain(|version| !change.has_seen(&version.dot));
+        self.increments.remove_sums(|dot| change.has_seen(dot));
+    }
+
+    /// Returns the dots of the assigned values and of the sums.
+    pub(crate) fn dots(&self) -> Vec<Dot> {
+        let assigned = self.versions.iter().map(|version| version.dot);
+        let incremented = self.increments.sums().map(|(dot, _)| dot);
+        assigned.chain(incremented).collect()
     }
 
     /// Keeps only the value with the highest `rank`, and returns the other values.
@@ -208,6 +334,7 @@ impl<V: FieldValue> FieldRow<V> {
                 !higher.any(|higher| higher.value == version.value)
             })
             .map(|(_, version)| version.version().to_string())
+            .chain(self.increments.tags())
             .collect();
         (!versions.is_empty()).then(|| versions.join("+"))
     }
@@ -221,7 +348,11 @@ impl<V: FieldValue> FieldRow<V> {
 
 impl<V: FieldValue> RowRules for FieldRow<V> {
     fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
-        match V::from_delta(delta)? {
+        let value = V::from_delta(delta)?;
+        if let Delta::Field(delta) = delta {
+            return Some(Vec::from_iter(self.merge_field_delta(delta, value, change)));
+        }
+        match value {
             Some(value) => Some(
                 self.put_until(value, change, delta.expires_at())
                     .into_iter()
@@ -243,6 +374,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
         let target = std::mem::take(&mut self.versions);
         self.versions = vectors.join(target, source.versions, |version| version.dot);
         self.versions.sort_by_key(FieldVersion::rank);
+        self.increments.join(source.increments, vectors);
         let mut losing_versions = Vec::new();
         if let Some((visible, hidden)) = self.versions.split_last() {
             let has_lost = |version: &&FieldVersion<V>| {
@@ -259,7 +391,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
     }
 
     fn is_empty(&self) -> bool {
-        self.versions.is_empty()
+        self.versions.is_empty() && self.increments.is_empty()
     }
 
     fn tag(&self, _: WallTime) -> Option<String> {
@@ -267,7 +399,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
     }
 
     fn change_dots(&self) -> Vec<Dot> {
-        self.versions.iter().map(|version| version.dot).collect()
+        self.dots()
     }
 
     fn size_bytes(&self) -> Option<u64> {
@@ -275,22 +407,30 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
             .versions
             .iter()
             .filter_map(|version| version.value.counted_bytes());
+        let increments = self.increments.sums().next().map(|_| INCREMENTS_BYTES);
         // Saturate, because an object from another region can claim any size.
-        sizes.reduce(u64::saturating_add)
+        sizes.chain(increments).reduce(u64::saturating_add)
     }
 
     fn overhead_bytes(&self) -> u64 {
-        self.versions
-            .iter()
-            .map(|version| version.value.overhead_bytes())
-            .sum()
+        let assigned = self.versions.iter().map(|version| version.value.overhead_bytes());
+        let incremented = self.increments.replica_count() as u64 * limits::ROW_OVERHEAD_BYTES;
+        assigned.sum::<u64>() + incremented
     }
 
     fn expirations(&self) -> Vec<(Dot, WallTime)> {
-        self.versions
+        let assigned = self
+            .versions
             .iter()
-            .filter_map(|version| Some((version.dot, version.expires_at?)))
+            .map(|version| (version.dot, version.expires_at));
+        let all = assigned.chain(self.increments.sums());
+        all.filter_map(|(dot, expires_at)| Some((dot, expires_at?)))
             .collect()
+    }
+
+    fn plan_purge(&self, id: &RowId, now: WallTime, stable: &VersionVector) -> Option<Delta> {
+        let values = Purge::plan(self, id, now, stable).map(Delta::Purge);
+        values.or_else(|| V::purge_floors(self, id, stable))
     }
 
     fn tombstones(&self) -> Vec<Dot> {
@@ -303,6 +443,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
 
     fn purge(&mut self, purge: &Purge) {
         self.versions.retain(|version| !purge.names(&version.dot));
+        self.increments.remove_sums(|dot| purge.names(dot));
     }
 
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {

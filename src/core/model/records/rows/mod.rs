@@ -7,15 +7,21 @@
 //! part of the storage format, so only append.
 
 pub(crate) mod bounded;
+mod collection_ttl;
 pub(crate) mod counter;
+mod counter_ttl;
 mod delta;
 mod dropped;
+mod encoding;
 mod erasure;
 mod field;
+mod field_delta;
 mod flag;
+mod increments;
 mod join;
 mod loss;
 mod member;
+mod number;
 mod object;
 mod operation;
 mod purge;
@@ -30,11 +36,13 @@ mod convergence_test;
 #[cfg(test)]
 mod harness_test;
 #[cfg(test)]
+mod races_test;
+#[cfg(test)]
 mod reference_test;
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use bytes::Bytes;
 
 use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{ReplicaId, SubKey};
@@ -45,25 +53,30 @@ use crate::model::records::record::{RecordType, RowId, Version};
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
 use crate::model::time::WallTime;
 
+pub use collection_ttl::TtlDelta;
 pub use counter::CounterRow;
+pub use counter_ttl::CounterDelta;
 pub use delta::Delta;
 pub use dropped::{Collection, DropMarker};
 pub use field::{FieldRow, FieldValue, FieldVersion};
+pub use field_delta::FieldDelta;
+pub(crate) use field_delta::FieldWriter;
 pub use flag::FlagRow;
 pub use join::JoinedVectors;
 pub(crate) use join::join;
 pub(crate) use loss::lost_in_repair;
 pub use loss::{ConflictOutcome, LosingVersion, LossReason, LostValue};
 pub use member::MemberRow;
+pub use number::Number;
 pub use object::{chunked_versions, chunks_of, manifests_of};
-pub use operation::Operation;
+pub use operation::{FieldUpdate, Operation, TtlTarget};
 pub use purge::{Purge, PurgeTrigger, TombstoneTally};
-pub use register::{RegisterRow, RegisterVersion};
+pub use register::{RegisterRenewal, RegisterRow, RegisterVersion};
 pub(crate) use summary::PartCounts;
 pub use summary::{ListedVersion, ObjectSummary, Summary};
 
 /// The stored CRDT state of a row.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Row {
     Register(RegisterRow),
     Counter(CounterRow),
@@ -76,9 +89,11 @@ pub enum Row {
     Object(FieldRow<ObjectValue>),
     /// A part of a multipart upload.
     Upload(FieldRow<Arc<ObjectVersion>>),
-    /// The drop marker of a set or map.
+    /// The drop marker and the TTL of a set, map or sorted set.
     Dropped(DropMarker),
     Bounded(bounded::BoundedRow),
+    /// A sorted set member, whose value is its score.
+    Score(FieldRow),
 }
 
 /// Type-specific CRDT behavior of a row.
@@ -161,6 +176,7 @@ impl Row {
             RecordType::BoundedCounter => Self::Bounded(bounded::BoundedRow::default()),
             RecordType::Set => Self::Member(MemberRow::default()),
             RecordType::Map => Self::Field(FieldRow::default()),
+            RecordType::SortedSet => Self::Score(FieldRow::default()),
             RecordType::Flag => Self::Flag(FlagRow::default()),
             RecordType::Object => Self::Object(FieldRow::default()),
             RecordType::Upload => Self::Upload(FieldRow::default()),
@@ -183,10 +199,37 @@ impl Row {
             Self::Bounded(_) => RecordType::BoundedCounter,
             Self::Member(_) => RecordType::Set,
             Self::Field(_) => RecordType::Map,
+            Self::Score(_) => RecordType::SortedSet,
             Self::Flag(_) => RecordType::Flag,
             Self::Object(_) => RecordType::Object,
             Self::Upload(_) => RecordType::Upload,
             Self::Dropped(marker) => marker.collection.record_type(),
+        }
+    }
+
+    /// Returns the row of a map field or a sorted set member.
+    #[must_use]
+    pub fn as_field(&self) -> Option<&FieldRow> {
+        match self {
+            Self::Field(row) | Self::Score(row) => Some(row),
+            _ => None,
+        }
+    }
+
+    /// Returns the score of a sorted set member, or `None` if the member is absent.
+    #[must_use]
+    pub fn score(&self) -> Option<Number> {
+        let Self::Score(row) = self else { return None };
+        let score = Number::parse(&row.value()?).unwrap_or(Number::ZERO);
+        Some(score.to_score())
+    }
+
+    /// Returns the JSON text of a map field or a score, or `None` if the row has neither.
+    #[must_use]
+    pub fn json(&self) -> Option<Bytes> {
+        match self {
+            Self::Field(row) => row.value(),
+            _ => self.score().map(|score| score.to_string().into()),
         }
     }
 
@@ -195,7 +238,7 @@ impl Row {
             Self::Register(row) => row,
             Self::Counter(row) => row,
             Self::Member(row) => row,
-            Self::Field(row) => row,
+            Self::Field(row) | Self::Score(row) => row,
             Self::Flag(row) => row,
             Self::Object(row) => row,
             Self::Upload(row) => row,
@@ -209,7 +252,7 @@ impl Row {
             Self::Register(row) => row,
             Self::Counter(row) => row,
             Self::Member(row) => row,
-            Self::Field(row) => row,
+            Self::Field(row) | Self::Score(row) => row,
             Self::Flag(row) => row,
             Self::Object(row) => row,
             Self::Upload(row) => row,
@@ -257,7 +300,12 @@ impl Row {
             return 0;
         }
         let size = self.rules().size_bytes().unwrap_or(0);
-        size.saturating_add(key_bytes(id) + self.rules().overhead_bytes())
+        let footprint = size.saturating_add(key_bytes(id) + self.rules().overhead_bytes());
+        match self {
+            // The score index holds a copy of the row.
+            Self::Score(_) if self.has_value() => footprint.saturating_mul(2),
+            _ => footprint,
+        }
     }
 
     /// Returns the approximate stored size of the row, excluding its key and any object chunks.

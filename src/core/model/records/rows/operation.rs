@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::{Frontier, VersionVector};
+use crate::model::cluster::FeatureLevel;
 use crate::model::ids::SubKey;
 use crate::model::limits;
 use crate::model::objects::ObjectStorage;
@@ -17,7 +18,7 @@ use crate::model::objects::object::{ObjectVersion, null_version, pair_bytes};
 use crate::model::records::change::{Content, DOT_BYTES};
 use crate::model::records::record::{RecordType, RowId, Version};
 use crate::model::records::rows::bounded::BoundedOperation;
-use crate::model::records::rows::{Collection, Purge};
+use crate::model::records::rows::{Collection, Number, Purge};
 use crate::model::time::Hlc;
 
 /// An object version has a main row, and a row each for its tags, ACL and storage class.
@@ -29,6 +30,44 @@ const VERSION_CHANGE_BYTES: usize = 64;
 const TAGS_CHANGE_BYTES: usize = 96;
 const ACL_CHANGE_BYTES: usize = 112;
 const STORAGE_CHANGE_BYTES: usize = 192;
+
+/// Changes to the fields of a map or the members of a sorted set. They are applied in the order
+/// `remove`, `set`, `increment`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct FieldUpdate {
+    pub remove: Vec<SubKey>,
+    /// The values or scores to assign, as JSON text.
+    pub set: Vec<(SubKey, Bytes)>,
+    /// The amounts to add. A missing field counts as 0.
+    pub increment: Vec<(SubKey, Number)>,
+}
+
+impl FieldUpdate {
+    /// Iterates over the targets of all changes, in the order in which they are applied.
+    pub fn parts(&self) -> impl Iterator<Item = &SubKey> {
+        let assigned = self.set.iter().map(|(part, _)| part);
+        let incremented = self.increment.iter().map(|(part, _)| part);
+        self.remove.iter().chain(assigned).chain(incremented)
+    }
+
+    /// Returns whether the update neither assigns nor increments.
+    #[must_use]
+    pub fn only_removes(&self) -> bool {
+        self.set.is_empty() && self.increment.is_empty()
+    }
+}
+
+/// The part of a record whose TTL an operation changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TtlTarget {
+    /// The whole record.
+    Record,
+    /// One member or field.
+    Part(SubKey),
+    /// A whole collection, even if it is empty. A restore writes the TTL and the members in any
+    /// order.
+    RestoredCollection,
+}
 
 /// An operation on one record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,6 +214,13 @@ pub enum Operation {
         id: SubKey,
         change: Box<ImportChange>,
     },
+    /// Changes a sorted set, or a map with increments. Requires feature level 3.
+    UpdateFields(Collection, Box<FieldUpdate>),
+    /// Sets the TTL of an existing value to [`WriteRequest::expires_at`], where `None` removes the
+    /// TTL. Has no effect if the target does not exist. Requires feature level 3.
+    ///
+    /// [`WriteRequest::expires_at`]: crate::model::request::WriteRequest::expires_at
+    Expire(RecordType, TtlTarget),
 }
 
 impl Operation {
@@ -195,6 +241,13 @@ impl Operation {
                 set: Vec::new(),
                 remove,
             },
+            RecordType::SortedSet => Self::update_fields(
+                Collection::SortedSet,
+                FieldUpdate {
+                    remove,
+                    ..FieldUpdate::default()
+                },
+            ),
             RecordType::Upload => Self::UpdateUpload {
                 set: Vec::new(),
                 remove,
@@ -203,6 +256,32 @@ impl Operation {
                 id: remove.pop().unwrap_or_else(null_version),
             },
         }
+    }
+
+    /// Returns the operation that applies `update` to a map or a sorted set. The operation needs
+    /// feature level 3 only for increments and for sorted sets.
+    #[must_use]
+    pub fn update_fields(collection: Collection, update: FieldUpdate) -> Self {
+        if collection == Collection::Map && update.increment.is_empty() {
+            let FieldUpdate { set, remove, .. } = update;
+            return Self::UpdateMap { set, remove };
+        }
+        Self::UpdateFields(collection, Box::new(update))
+    }
+
+    /// Returns the feature level that must be active before a client may submit the operation.
+    #[must_use]
+    pub fn required_level(&self) -> FeatureLevel {
+        match self {
+            Self::UpdateFields(..) | Self::Expire(..) | Self::Drop(Collection::SortedSet) => FeatureLevel::V3,
+            _ => FeatureLevel::OLDEST,
+        }
+    }
+
+    /// Returns whether the operation's changes can contain stored values or totals, so that their
+    /// size is unknown until the operation executes.
+    pub(crate) fn repeats_stored_data(&self) -> bool {
+        matches!(self, Self::UpdateFields(..) | Self::Expire(..))
     }
 
     /// Adapts an object write to the bucket's versioning state. In a bucket that has never been
@@ -242,9 +321,9 @@ impl Operation {
             | Self::Release(_)
             | Self::ExpireVersion { .. } => RecordType::Object,
             Self::UpdateUpload { .. } => RecordType::Upload,
-            Self::Drop(collection) => collection.record_type(),
+            Self::Drop(collection) | Self::UpdateFields(collection, _) => collection.record_type(),
             Self::Sweep(purge) => purge.record_type,
-            Self::Erase { record_type, .. } => *record_type,
+            Self::Erase { record_type, .. } | Self::Expire(record_type, _) => *record_type,
         }
     }
 
@@ -267,17 +346,21 @@ impl Operation {
             | Self::LockObject { id, .. }
             | Self::ExpireVersion { id, .. } => Some(id),
             Self::Erase { part, .. } => part.as_ref(),
+            Self::UpdateFields(_, update) => single_distinct(update.parts()),
+            Self::Expire(_, TtlTarget::Part(part)) => Some(part),
             _ => None,
         }
     }
 
-    /// Returns the maximum number of changes that the operation can produce.
+    /// Returns the maximum number of changes that the operation can produce, excluding the restart
+    /// of an expired collection.
     #[must_use]
     pub fn changes_max(&self) -> usize {
         match self {
             Self::UpdateSet { add, remove } => add.len() + remove.len(),
             Self::UpdateMap { set, remove } => set.len() + remove.len(),
             Self::UpdateUpload { set, remove } => set.len() + remove.len(),
+            Self::UpdateFields(_, update) => update.parts().count(),
             // The version, its tags, its ACL and its storage class.
             Self::RemoveObjectVersion { .. }
             | Self::RestoreObject { .. }
@@ -344,6 +427,15 @@ impl Operation {
                 };
                 value_bytes + ROWS_PER_VERSION * id.as_str().len() + VERSION_CHANGE_BYTES
             }
+            Self::UpdateFields(_, update) => {
+                let names: usize = update
+                    .parts()
+                    .map(|part| part.as_str().len() + CHANGE_BYTES)
+                    .sum();
+                let values: usize = update.set.iter().map(|(_, value)| value.len()).sum();
+                names + values
+            }
+            Self::Expire(_, TtlTarget::Part(part)) => part.as_str().len() + CHANGE_BYTES,
             Self::Release(frontier) => frontier.size_bytes(),
             _ => CHANGE_BYTES,
         }

@@ -93,12 +93,18 @@ impl Row {
         if id.record.namespace.is_system() && AccessKeyId::parse(id.record.key.as_str()).is_some() {
             return Vec::new();
         }
-        if let Self::Dropped(_) = self {
-            return vec![PurgeTrigger::Drop];
+        if let Self::Dropped(marker) = self {
+            return marker.purge_triggers();
         }
         let rules = self.rules();
         let earliest = rules.expirations().into_iter().map(|(_, at)| at).min();
-        let tombstones = rules.tombstones().into_iter().map(PurgeTrigger::Stability);
+        let mut tombstones = rules.tombstones();
+        if let Some(field) = self.as_field() {
+            tombstones.extend(field.increments.unused_floors().map(|(_, dot)| dot));
+            tombstones.sort_unstable();
+            tombstones.dedup();
+        }
+        let tombstones = tombstones.into_iter().map(PurgeTrigger::Stability);
         let mut triggers: Vec<_> = tombstones.chain(earliest.map(PurgeTrigger::Expiration)).collect();
         if let Self::Counter(counter) = self {
             triggers.extend(counter.regions_to_fold().map(PurgeTrigger::Fold));

@@ -10,14 +10,17 @@
 //! Equal values do not conflict. Their versions stay in the row, so that it is identical on every
 //! replica, but readers get only one of them. A version is never reported as losing to an equal
 //! value.
+//!
+//! A *renewal* changes the TTL by writing the value again with a new dot and its original version.
+//! It survives a concurrent purge, and loses to a concurrent write or delete (decision 0156).
 
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::Dot;
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::ReplicaId;
 use crate::model::limits;
-use crate::model::records::change::{ChangeMeta, ConflictPolicy, Content, Replaces, outlives};
+use crate::model::records::change::{ChangeMeta, ConflictPolicy, Content, DOT_BYTES, Replaces, outlives};
 use crate::model::records::record::Version;
 use crate::model::records::rows::{
     Delta, JoinedVectors, ListedVersion, LosingVersion, LossReason, LostValue, Operation, Purge, Row,
@@ -36,6 +39,30 @@ pub struct RegisterVersion {
     pub policy: ConflictPolicy,
     /// The content, or `None` for a tombstone, which is retained to resolve concurrent writes.
     pub content: Option<Content>,
+    /// For a renewal, the change that first wrote the value.
+    #[serde(skip)]
+    pub original: Option<Dot>,
+}
+
+/// Writes the value of a register again with a new expiration time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegisterRenewal {
+    /// The change that first wrote the value.
+    original: Dot,
+    /// Timestamp of that change.
+    hlc: Hlc,
+    policy: ConflictPolicy,
+    /// The versions that have this value.
+    replaces: Vec<Dot>,
+    /// The value, with its new expiration time.
+    pub content: Content,
+}
+
+impl RegisterRenewal {
+    pub(super) fn size_bytes(&self) -> usize {
+        let dots = (self.replaces.len() + 1) * DOT_BYTES;
+        dots + self.content.payload.len() + self.content.content_type.len()
+    }
 }
 
 impl RegisterVersion {
@@ -44,8 +71,20 @@ impl RegisterVersion {
     pub fn version(&self) -> Version {
         Version {
             hlc: self.hlc,
-            region: self.dot.replica.region,
+            region: self.written_by().replica.region,
         }
+    }
+
+    /// Returns the change that first wrote the value.
+    fn written_by(&self) -> Dot {
+        self.original.unwrap_or(self.dot)
+    }
+
+    /// Returns whether this is a renewal of a value that `write` was meant to replace, or is itself
+    /// the late renewal. The loss of such a version is no conflict.
+    fn is_obsolete_renewal(&self, write: &ChangeMeta<'_>) -> bool {
+        let is_original_seen = self.original.is_some_and(|original| write.has_seen(&original));
+        is_original_seen && !write.has_seen(&self.dot)
     }
 
     /// Returns the content, or `None` if the version is a tombstone or has expired at `now`.
@@ -63,8 +102,8 @@ impl RegisterVersion {
         }
     }
 
-    /// Returns the last-writer-wins sort key: timestamp, then region. The dot breaks ties, which
-    /// only a corrupt peer can cause.
+    /// Returns the last-writer-wins sort key: timestamp, then region. The dot breaks ties
+    /// between concurrent renewals.
     fn rank(&self) -> (Version, Dot) {
         (self.version(), self.dot)
     }
@@ -74,7 +113,7 @@ impl RegisterVersion {
 /// register was never written or has been purged.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RegisterRow {
-    versions: Vec<RegisterVersion>,
+    pub(super) versions: Vec<RegisterVersion>,
 }
 
 impl RegisterRow {
@@ -92,15 +131,18 @@ impl RegisterRow {
         let Some(winner) = winner else {
             return Vec::new();
         };
-        let winner_dot = winner.dot;
+        let winner_origin = winner.written_by();
         let winner_version = winner.version();
         let winner_deletes = winner.content.is_none();
         let is_outranked = |version: &mut RegisterVersion| {
-            version.policy == ConflictPolicy::Lww && version.dot != winner_dot
+            // Concurrent renewals of the winner all remain, so that the longest TTL applies.
+            version.policy == ConflictPolicy::Lww && version.written_by() != winner_origin
         };
         let outranked: Vec<_> = self.versions.extract_if(.., is_outranked).collect();
-        let loses_data =
-            |version: &RegisterVersion| !self.versions.iter().any(|survivor| survivor.subsumes(version));
+        let loses_data = |version: &RegisterVersion| {
+            let is_subsumed = self.versions.iter().any(|survivor| survivor.subsumes(version));
+            !is_subsumed && !incoming.is_some_and(|write| version.is_obsolete_renewal(write))
+        };
         let lost = outranked.into_iter().filter(loses_data);
         lost.map(|version| LosingVersion {
             winner: winner_version,
@@ -140,13 +182,68 @@ impl RegisterRow {
         let versions = self.versions.iter().enumerate().rev();
         versions.filter_map(move |(index, version)| {
             let content = version.content_at(now)?;
-            let mut higher = self.versions[index + 1..].iter();
-            let is_duplicate = higher.any(|higher| {
-                let higher = higher.content_at(now);
-                higher.is_some_and(|higher| higher.has_same_value(content))
+            let mut others = self.versions.iter().enumerate();
+            let is_duplicate = others.any(|(other_index, other)| {
+                let Some(other_content) = other.content_at(now).filter(|_| other_index != index) else {
+                    return false;
+                };
+                // Of concurrent renewals, readers get the renewal that expires last.
+                if other.written_by() == version.written_by()
+                    && other_content.expires_at != content.expires_at
+                {
+                    return outlives(other_content.expires_at, content.expires_at);
+                }
+                other_index > index && other_content.has_same_value(content)
             });
             (!is_duplicate).then_some((version, content))
         })
+    }
+
+    /// Returns the delta that gives the value a new expiration time, or `None` if there is no value.
+    ///
+    /// # Errors
+    /// Fails if the register has siblings, because each renewal needs its own dot.
+    pub(crate) fn renew(
+        &self,
+        now: WallTime,
+        expires_at: Option<WallTime>,
+    ) -> Result<Option<Delta>, WriteRejection> {
+        let mut visible = self.visible(now);
+        let Some((version, content)) = visible.next() else {
+            return Ok(None);
+        };
+        if visible.next().is_some() {
+            return Err(WriteRejection::HasSiblings);
+        }
+        let has_same_value = |other: &&RegisterVersion| {
+            other
+                .content
+                .as_ref()
+                .is_some_and(|other| other.has_same_value(content))
+        };
+        Ok(Some(Delta::RegisterRenewal(Box::new(RegisterRenewal {
+            original: version.written_by(),
+            hlc: version.hlc,
+            policy: version.policy,
+            replaces: self
+                .versions
+                .iter()
+                .filter(has_same_value)
+                .map(|other| other.dot)
+                .collect(),
+            content: Content {
+                expires_at,
+                ..content.clone()
+            },
+        }))))
+    }
+
+    /// Returns the dots of the values that were written or renewed within `cutoff`.
+    pub(super) fn written_within(&self, cutoff: &VersionVector) -> Vec<Dot> {
+        let values = self.versions.iter().filter(|version| version.content.is_some());
+        let covered =
+            values.filter(|version| cutoff.covers(&version.written_by()) || cutoff.covers(&version.dot));
+        covered.map(|version| version.dot).collect()
     }
 
     /// Returns the unquoted entity tag, which lists the versions visible at `now` in descending
@@ -163,21 +260,34 @@ impl RegisterRow {
 impl RowRules for RegisterRow {
     /// Drops the versions that the write replaces, inserts the write and resolves conflicts.
     fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
-        let Delta::Register {
-            policy,
-            replaces,
-            content,
-        } = delta
-        else {
-            return None;
-        };
-        self.versions
-            .retain(|version| !is_replaced(version, replaces, change));
-        let incoming = RegisterVersion {
-            dot: change.dot,
-            hlc: change.hlc,
-            policy: *policy,
-            content: content.clone(),
+        let incoming = match delta {
+            Delta::Register {
+                policy,
+                replaces,
+                content,
+            } => {
+                self.versions
+                    .retain(|version| !is_replaced(version, replaces, change));
+                RegisterVersion {
+                    dot: change.dot,
+                    hlc: change.hlc,
+                    policy: *policy,
+                    content: content.clone(),
+                    original: None,
+                }
+            }
+            Delta::RegisterRenewal(renewal) => {
+                let is_renewed = |dot: &Dot| renewal.replaces.contains(dot) && change.has_seen(dot);
+                self.versions.retain(|version| !is_renewed(&version.dot));
+                RegisterVersion {
+                    dot: change.dot,
+                    hlc: renewal.hlc,
+                    policy: renewal.policy,
+                    content: Some(renewal.content.clone()),
+                    original: Some(renewal.original),
+                }
+            }
+            _ => return None,
         };
         let position = self
             .versions
@@ -329,14 +439,11 @@ impl RowRules for RegisterRow {
 }
 
 fn is_replaced(version: &RegisterVersion, replaces: &Replaces, change: &ChangeMeta<'_>) -> bool {
-    match replaces {
-        Replaces::Seen => change.has_seen(&version.dot),
-        // The version must be both listed and observed. A client can list a sibling that it read in
-        // another region and that the origin had not applied. That sibling survives wherever it
-        // arrives after this write, so it must survive everywhere.
-        Replaces::Exactly(dots) => {
-            inject_bug!(ReplaceUnseenSiblings, return true);
-            dots.contains(&version.dot) && change.has_seen(&version.dot)
+    inject_bug!(
+        ReplaceUnseenSiblings,
+        if let Replaces::Exactly(_) = replaces {
+            return true;
         }
-    }
+    );
+    replaces.includes(&version.dot, change)
 }

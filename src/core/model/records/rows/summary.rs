@@ -63,8 +63,14 @@ impl PartCounts {
     /// Returns the counts for one row. `None` represents an absent row.
     #[must_use]
     pub(crate) fn for_row(row: Option<&Row>) -> Self {
+        let is_part = |row: &Row| match row {
+            Row::Dropped(_) => false,
+            // The floors of a removed field keep its row.
+            Row::Field(_) | Row::Score(_) => row.has_value(),
+            _ => true,
+        };
         Self {
-            parts: row.is_some_and(|row| !matches!(row, Row::Dropped(_))).into(),
+            parts: row.is_some_and(is_part).into(),
             transient: row.is_some_and(Row::is_transient).into(),
         }
     }

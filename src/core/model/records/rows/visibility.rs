@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use crate::model::causality::Dot;
 use crate::model::records::change::has_expired;
 use crate::model::records::rows::{DropMarker, Purge, Row};
 use crate::model::time::WallTime;
@@ -16,10 +17,18 @@ impl Row {
         if let Self::Register(_) = self {
             return Cow::Borrowed(self);
         }
-        let mut hidden = marker.map(|marker| marker.dropped_in(self)).unwrap_or_default();
+        let is_hidden = |dot: &Dot| marker.is_some_and(|marker| marker.hides(dot, now));
+        let mut hidden = marker.map(|_| self.dots()).unwrap_or_default();
+        hidden.retain(is_hidden);
         let expirations = self.rules().expirations().into_iter();
         hidden.extend(expirations.filter_map(|(dot, at)| has_expired(Some(at), now).then_some(dot)));
-        if hidden.is_empty() {
+        // Part of a counter or of a sum can be hidden although its dot is not.
+        let may_hide_additions = match self {
+            Self::Counter(counter) => counter.ttls.have_expired(now),
+            Self::Field(field) | Self::Score(field) => marker.is_some() && !field.increments.is_empty(),
+            _ => false,
+        };
+        if hidden.is_empty() && !may_hide_additions {
             return Cow::Borrowed(self);
         }
         let mut visible = self.clone();
@@ -31,6 +40,9 @@ impl Row {
                 expired: hidden,
                 stable: Vec::new(),
             }),
+        }
+        if let Self::Field(field) | Self::Score(field) = &mut visible {
+            field.increments.hide(is_hidden);
         }
         Cow::Owned(visible)
     }
@@ -54,7 +66,7 @@ impl Row {
         match self {
             Self::Counter(row) => row.expires_at(),
             Self::Member(row) => row.expires_at(),
-            Self::Field(row) => row.visible()?.expires_at,
+            Self::Field(row) | Self::Score(row) => row.expires_at(),
             Self::Flag(row) => row.expires_at(),
             Self::Register(_) | Self::Object(_) | Self::Upload(_) | Self::Dropped(_) | Self::Bounded(_) => {
                 None

@@ -1,0 +1,260 @@
+//! The TTL of a whole set, map or sorted set (decision 0156).
+//!
+//! A TTL change cannot carry the members of a collection. No member is therefore destroyed until
+//! every region has observed the expiration, after which no extension can arrive:
+//!
+//! - The purge worker *seals* an expired TTL. Once the seal is causally stable, the worker drops the
+//!   collection, unless an extension has replaced the TTL.
+//! - A write to an expired collection *restarts* it, which hides the earlier members. A concurrent
+//!   extension cancels the restart. A restart that becomes stable without one acts as a drop.
+
+use serde::{Deserialize, Serialize};
+
+use crate::inject_bug;
+use crate::model::causality::{Dot, VersionVector};
+use crate::model::records::change::{ChangeMeta, has_expired, latest_expiration};
+use crate::model::records::rows::{JoinedVectors, PurgeTrigger};
+use crate::model::time::WallTime;
+
+/// A change to the TTL of a collection. Requires feature level 3.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TtlDelta {
+    /// Replaces the observed TTLs.
+    Set {
+        /// Time since which the collection has had a TTL without expiring.
+        since: WallTime,
+        /// `None` removes the TTL.
+        expires_at: Option<WallTime>,
+    },
+    /// Hides the observed members, and removes the observed TTLs.
+    Restart {
+        expired_at: WallTime,
+        /// Earlier restarts that are no longer needed.
+        replaces: Vec<Dot>,
+    },
+    /// Marks the observed TTLs as expired, regardless of the reader's clock.
+    Seal,
+    /// Makes these restarts final.
+    Confirm(Vec<Dot>),
+    /// Removes these TTLs and canceled restarts.
+    Purge(Vec<Dot>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Ttl {
+    dot: Dot,
+    since: WallTime,
+    expires_at: Option<WallTime>,
+    /// The highest dot among the seals.
+    sealed_by: Option<Dot>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Restart {
+    dot: Dot,
+    deps: VersionVector,
+    expired_at: WallTime,
+    /// Whether no extension can cancel the restart.
+    is_final: bool,
+}
+
+/// The concurrent TTLs of a collection, and its restarts that have not been swept. Both lists are
+/// sorted by dot. The longest TTL applies.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) struct CollectionTtl {
+    ttls: Vec<Ttl>,
+    restarts: Vec<Restart>,
+}
+
+/// The next step toward removing an expired collection or obsolete entries.
+pub(super) enum TtlPurge {
+    Change(TtlDelta),
+    /// Every region has observed the expiration.
+    Drop,
+}
+
+impl CollectionTtl {
+    pub(super) fn is_empty(&self) -> bool {
+        self.ttls.is_empty() && self.restarts.is_empty()
+    }
+
+    /// Returns the time at which the collection expires, or `None` if it has no TTL.
+    pub(super) fn expires_at(&self) -> Option<WallTime> {
+        latest_expiration(self.ttls.iter().map(|ttl| ttl.expires_at))
+    }
+
+    pub(super) fn has_expired(&self, now: WallTime) -> bool {
+        let has_ended = |ttl: &Ttl| ttl.sealed_by.is_some() || has_expired(ttl.expires_at, now);
+        !self.ttls.is_empty() && self.ttls.iter().all(has_ended)
+    }
+
+    /// Returns whether a TTL from before the expiration exists. The restart would have removed that
+    /// TTL unless the two were concurrent.
+    fn is_canceled(&self, restart: &Restart) -> bool {
+        inject_bug!(RestartIgnoresExtension, return false);
+        !restart.is_final && self.ttls.iter().any(|ttl| ttl.since < restart.expired_at)
+    }
+
+    /// Returns the causal contexts of the restarts that hide members.
+    pub(super) fn effective_restarts(&self) -> impl Iterator<Item = (Dot, &VersionVector)> {
+        let effective = self.restarts.iter().filter(|restart| !self.is_canceled(restart));
+        effective.map(|restart| (restart.dot, &restart.deps))
+    }
+
+    /// Returns the causal contexts of the restarts whose members can be swept.
+    pub(super) fn final_restarts(&self) -> impl Iterator<Item = (Dot, &VersionVector)> {
+        let confirmed = self.restarts.iter().filter(|restart| restart.is_final);
+        confirmed.map(|restart| (restart.dot, &restart.deps))
+    }
+
+    fn pending_restarts(&self) -> impl Iterator<Item = &Restart> {
+        self.restarts.iter().filter(|restart| !restart.is_final)
+    }
+
+    pub(super) fn ttl_dots(&self) -> impl Iterator<Item = Dot> {
+        self.ttls.iter().map(|ttl| ttl.dot)
+    }
+
+    /// Returns the delta that sets or removes the TTL of a collection that has not expired.
+    pub(super) fn set(&self, expires_at: Option<WallTime>, now: WallTime) -> TtlDelta {
+        // A slow clock must not make a first TTL cancel an observed restart.
+        let restarts = self.restarts.iter().map(|restart| restart.expired_at);
+        let first = restarts.fold(now, WallTime::max);
+        let since = self.ttls.iter().map(|ttl| ttl.since).min().unwrap_or(first);
+        TtlDelta::Set { since, expires_at }
+    }
+
+    /// Returns the delta that must precede a write, or `None` if the collection has not expired.
+    pub(super) fn restart(&self, now: WallTime) -> Option<TtlDelta> {
+        let expired_at = self.expires_at().filter(|_| self.has_expired(now))?;
+        // The row must not grow while a region is unreachable. The latest earlier restart stays,
+        // because it applies if this restart is canceled.
+        let mut earlier: Vec<&Restart> = self.pending_restarts().collect();
+        earlier.sort_by_key(|restart| restart.expired_at);
+        earlier.pop();
+        let replaces = earlier.iter().map(|restart| restart.dot).collect();
+        Some(TtlDelta::Restart { expired_at, replaces })
+    }
+
+    pub(super) fn merge(&mut self, delta: &TtlDelta, change: &ChangeMeta<'_>) {
+        let dot = change.dot;
+        match delta {
+            &TtlDelta::Set { since, expires_at } => {
+                self.ttls.retain(|ttl| !change.has_seen(&ttl.dot));
+                self.ttls.push(Ttl {
+                    dot,
+                    since,
+                    expires_at,
+                    sealed_by: None,
+                });
+            }
+            TtlDelta::Restart { expired_at, replaces } => {
+                self.ttls.retain(|ttl| !change.has_seen(&ttl.dot));
+                self.remove(|dot| replaces.contains(dot) && change.has_seen(dot));
+                self.restarts.push(Restart {
+                    dot,
+                    deps: change.deps.clone(),
+                    expired_at: *expired_at,
+                    is_final: false,
+                });
+            }
+            TtlDelta::Seal => {
+                for ttl in self.ttls.iter_mut().filter(|ttl| change.has_seen(&ttl.dot)) {
+                    ttl.sealed_by = ttl.sealed_by.max(Some(dot));
+                }
+            }
+            TtlDelta::Confirm(dots) => {
+                for restart in &mut self.restarts {
+                    restart.is_final |= dots.contains(&restart.dot);
+                }
+            }
+            TtlDelta::Purge(dots) => self.remove(|dot| dots.contains(dot)),
+        }
+        self.sort();
+    }
+
+    pub(super) fn join(&mut self, source: Self, vectors: &JoinedVectors<'_>) {
+        for ttl in &mut self.ttls {
+            let same = source.ttls.iter().find(|other| other.dot == ttl.dot);
+            ttl.sealed_by = ttl.sealed_by.max(same.and_then(|same| same.sealed_by));
+        }
+        for restart in &mut self.restarts {
+            restart.is_final |= source.final_restarts().any(|(dot, _)| dot == restart.dot);
+        }
+        let local = std::mem::take(self);
+        self.ttls = vectors.join(local.ttls, source.ttls, |ttl| ttl.dot);
+        self.restarts = vectors.join(local.restarts, source.restarts, |restart| restart.dot);
+        self.sort();
+    }
+
+    fn sort(&mut self) {
+        self.ttls.sort_by_key(|ttl| ttl.dot);
+        self.restarts.sort_by_key(|restart| restart.dot);
+    }
+
+    /// Removes the TTLs and restarts whose dots satisfy `is_removed`.
+    pub(super) fn remove(&mut self, is_removed: impl Fn(&Dot) -> bool) {
+        self.ttls.retain(|ttl| !is_removed(&ttl.dot));
+        self.restarts.retain(|restart| !is_removed(&restart.dot));
+    }
+
+    /// Returns the events after which [`Self::plan_purge`] can return a step.
+    pub(super) fn purge_triggers(&self) -> Vec<PurgeTrigger> {
+        let mut awaited: Vec<Dot> = self.pending_restarts().map(|restart| restart.dot).collect();
+        let mut expiration = None;
+        match (self.expires_at(), self.seals()) {
+            (None, _) => awaited.extend(self.ttl_removals()),
+            (Some(_), Some(seals)) => awaited.extend(seals),
+            (Some(at), None) => expiration = Some(PurgeTrigger::Expiration(at)),
+        }
+        awaited.sort_unstable();
+        awaited.dedup();
+        awaited
+            .into_iter()
+            .map(PurgeTrigger::Stability)
+            .chain(expiration)
+            .collect()
+    }
+
+    /// Returns the seal of each TTL, or `None` if any TTL is not sealed.
+    fn seals(&self) -> Option<Vec<Dot>> {
+        self.ttls.iter().map(|ttl| ttl.sealed_by).collect()
+    }
+
+    /// Returns the dots of the changes that removed the TTL.
+    fn ttl_removals(&self) -> impl Iterator<Item = Dot> {
+        let removals = self.ttls.iter().filter(|ttl| ttl.expires_at.is_none());
+        removals.map(|ttl| ttl.dot)
+    }
+
+    pub(super) fn plan_purge(&self, now: WallTime, stable: &VersionVector) -> Option<TtlPurge> {
+        // Every change that is concurrent with a stable removal of the TTL has arrived.
+        let is_permanent = self.ttl_removals().any(|dot| stable.covers(&dot));
+        let mut obsolete: Vec<Dot> = self.ttl_dots().filter(|_| is_permanent).collect();
+        let mut confirmed = Vec::new();
+        for restart in self.pending_restarts() {
+            let is_stable = stable.covers(&restart.dot);
+            if self.is_canceled(restart) && (is_stable || is_permanent) {
+                obsolete.push(restart.dot);
+            } else if is_stable {
+                confirmed.push(restart.dot);
+            }
+        }
+        if !obsolete.is_empty() {
+            return Some(TtlPurge::Change(TtlDelta::Purge(obsolete)));
+        }
+        if !confirmed.is_empty() {
+            return Some(TtlPurge::Change(TtlDelta::Confirm(confirmed)));
+        }
+        if !self.has_expired(now) {
+            return None;
+        }
+        match self.seals() {
+            None => Some(TtlPurge::Change(TtlDelta::Seal)),
+            Some(seals) => seals
+                .iter()
+                .all(|seal| stable.covers(seal))
+                .then_some(TtlPurge::Drop),
+        }
+    }
+}

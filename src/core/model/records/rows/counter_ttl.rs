@@ -1,0 +1,163 @@
+//! The TTL changes of a counter (decision 0156).
+//!
+//! A TTL change resets the additions that it has observed, and holds their value itself. The value
+//! therefore survives if another region concurrently expires and purges those additions.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::causality::{Dot, VersionVector};
+use crate::model::ids::ReplicaId;
+use crate::model::records::change::{ChangeMeta, DOT_BYTES, Replaces, has_expired};
+use crate::model::records::rows::JoinedVectors;
+use crate::model::records::rows::counter::{CounterExpiration, ReplicaTotals, Totals};
+use crate::model::time::WallTime;
+
+/// The value of a replica's additions, up to and including `totals` of the contribution `first`.
+/// Of two values of one replica, the greater in this order includes the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct HeldValue {
+    pub(super) first: Dot,
+    pub(super) totals: Totals,
+    pub(super) value: i128,
+}
+
+/// A counter's expiration time, and the values that expire at that time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CounterTtl {
+    /// `None` if the TTL was removed.
+    pub(super) expires_at: Option<WallTime>,
+    pub(super) held: Vec<HeldValue>,
+}
+
+/// An addition to a counter, with the fields of [`Delta::CounterTotals`](super::Delta).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Addition {
+    pub(super) totals: Totals,
+    pub(super) is_first: bool,
+    pub(super) expiration: Option<CounterExpiration>,
+}
+
+/// A change to a counter that also changes its TTL. Requires feature level 3.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CounterDelta {
+    /// The additions to reset.
+    pub(super) floors: Vec<ReplicaTotals>,
+    /// The TTLs to remove.
+    pub(super) replaces: Replaces,
+    /// The expired TTLs that become tombstones, because they are not stable.
+    pub(super) expired: Vec<Dot>,
+    pub(super) ttl: Option<CounterTtl>,
+    pub(super) addition: Option<Addition>,
+}
+
+impl CounterDelta {
+    /// Returns the change that resets `floors` and removes all observed TTLs.
+    pub(super) fn reset(floors: Vec<ReplicaTotals>) -> Self {
+        Self {
+            floors,
+            replaces: Replaces::Seen,
+            expired: Vec::new(),
+            ttl: None,
+            addition: None,
+        }
+    }
+
+    /// Returns the origin's sums of increments and decrements if the change is an addition.
+    #[must_use]
+    pub fn totals(&self) -> Option<(u64, u64)> {
+        self.addition.as_ref().map(|addition| addition.totals)
+    }
+
+    /// Returns the expiration time that the change sets.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<WallTime> {
+        self.ttl.as_ref()?.expires_at
+    }
+
+    pub(super) fn is_removal(&self) -> bool {
+        self.ttl.is_none() && self.addition.is_none()
+    }
+
+    pub(super) fn size_bytes(&self) -> usize {
+        let held = self.ttl.as_ref().map_or(0, |ttl| ttl.held.len());
+        (1 + 2 * self.floors.len() + 2 * held + self.expired.len()) * DOT_BYTES
+    }
+}
+
+/// The concurrent TTL changes of a counter, sorted by dot. `None` is the tombstone of an expired
+/// TTL, which stays until the additions that were concurrent with the TTL have arrived.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) struct CounterTtls(Vec<(Dot, Option<CounterTtl>)>);
+
+impl CounterTtls {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn live(&self) -> impl Iterator<Item = (Dot, &CounterTtl)> {
+        self.0.iter().filter_map(|(dot, ttl)| Some((*dot, ttl.as_ref()?)))
+    }
+
+    /// Returns the most recent held value of each replica.
+    pub(super) fn held(&self) -> BTreeMap<ReplicaId, HeldValue> {
+        let mut latest = BTreeMap::new();
+        for held in self.live().flat_map(|(_, ttl)| &ttl.held) {
+            let entry = latest.entry(held.first.replica).or_insert(*held);
+            *entry = (*entry).max(*held);
+        }
+        latest
+    }
+
+    /// Returns whether a TTL holds a value that `cutoff` covers.
+    pub(super) fn holds_value_within(&self, cutoff: &VersionVector) -> bool {
+        let mut held = self.live().flat_map(|(_, ttl)| &ttl.held);
+        held.any(|held| cutoff.covers(&held.first))
+    }
+
+    /// Returns the dot and expiration time of each TTL that is not a tombstone.
+    pub(super) fn expirations(&self) -> impl Iterator<Item = (Dot, Option<WallTime>)> {
+        self.live().map(|(dot, ttl)| (dot, ttl.expires_at))
+    }
+
+    pub(super) fn tombstones(&self) -> impl Iterator<Item = Dot> {
+        self.0
+            .iter()
+            .filter(|(_, ttl)| ttl.is_none())
+            .map(|(dot, _)| *dot)
+    }
+
+    /// Returns the dots of the TTLs that have expired at `now` and are not tombstones.
+    pub(super) fn expired(&self, now: WallTime) -> Vec<Dot> {
+        let expired = self.expirations().filter(|(_, at)| has_expired(*at, now));
+        expired.map(|(dot, _)| dot).collect()
+    }
+
+    /// Returns whether the counter had a TTL, and all of its TTLs have expired at `now`.
+    pub(super) fn have_expired(&self, now: WallTime) -> bool {
+        !self.is_empty() && self.expirations().all(|(_, at)| has_expired(at, now))
+    }
+
+    /// Turns the TTLs with the given dots into tombstones.
+    pub(super) fn discard(&mut self, dots: &[Dot]) {
+        for (dot, ttl) in &mut self.0 {
+            ttl.take_if(|_| dots.contains(dot));
+        }
+    }
+
+    pub(super) fn merge(&mut self, delta: &CounterDelta, change: &ChangeMeta<'_>) {
+        self.0.retain(|(dot, _)| !delta.replaces.includes(dot, change));
+        self.discard(&delta.expired);
+        if let Some(ttl) = &delta.ttl {
+            let position = self.0.partition_point(|(dot, _)| *dot < change.dot);
+            self.0.insert(position, (change.dot, Some(ttl.clone())));
+        }
+    }
+
+    pub(super) fn join(&mut self, source: Self, vectors: &JoinedVectors<'_>) {
+        self.discard(&Vec::from_iter(source.tombstones()));
+        self.0 = vectors.join(std::mem::take(&mut self.0), source.0, |(dot, _)| *dot);
+        self.0.sort_by_key(|(dot, _)| *dot);
+    }
+}

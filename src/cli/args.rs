@@ -1,4 +1,4 @@
-//! Arguments shared by several commands: record names, value sources and idempotency keys.
+//! Arguments shared by several commands: record names, ranges, value sources and idempotency keys.
 
 use std::collections::hash_map::RandomState;
 use std::ffi::{OsStr, OsString};
@@ -8,7 +8,8 @@ use std::io::{self, IsTerminal as _, Read};
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use atoll_client::node::types::RecordName;
+use atoll_client::NameRange;
+use atoll_client::node::types::{PageQuery, RecordName};
 use atoll_core::model::ids::{Key, NameError, Namespace, SubKey};
 use atoll_core::model::limits;
 use atoll_runtime::env::format_time;
@@ -18,6 +19,7 @@ use clap::Args;
 use crate::client::ClientError;
 use crate::encoding;
 use crate::error::{CliError, note};
+use crate::pages::Paginator;
 
 /// Arguments that identify a record.
 #[derive(Debug, Args)]
@@ -34,6 +36,44 @@ impl RecordArgs {
         RecordName {
             namespace: self.namespace.as_str(),
             key: self.key.as_str(),
+        }
+    }
+}
+
+/// Arguments that select a range of keys, members or fields.
+#[derive(Debug, Args)]
+pub(crate) struct RangeArgs {
+    /// Only list names that sort at or after this name
+    #[arg(long, value_name = "NAME", allow_negative_numbers = true)]
+    start: Option<String>,
+    /// Only list names that sort before this name
+    #[arg(long, value_name = "NAME", allow_negative_numbers = true)]
+    end: Option<String>,
+    /// List in descending order; --start remains the lower bound
+    #[arg(long)]
+    reverse: bool,
+    /// Continue a listing after this name
+    #[arg(long, value_name = "NAME", allow_negative_numbers = true)]
+    after: Option<String>,
+    /// Maximum number of entries [default: all]
+    #[arg(long, value_name = "N")]
+    limit: Option<u64>,
+}
+
+impl RangeArgs {
+    pub(crate) fn pages(&self) -> Paginator {
+        Paginator::new(self.after.clone(), self.limit)
+    }
+
+    /// Returns the parameters that are the same for every page.
+    pub(crate) fn filter(&self) -> PageQuery<'_> {
+        PageQuery {
+            names: NameRange {
+                start: self.start.as_deref(),
+                end: self.end.as_deref(),
+                reverse: self.reverse,
+            },
+            ..PageQuery::default()
         }
     }
 }

@@ -13,7 +13,8 @@ const GROUPS: [(&str, &str); 9] = [
     ("Store objects", "bucket object import"),
     (
         "Store records",
-        "put get list delete counter bounded-counter set map flag batch load export namespace",
+        "put get list delete counter bounded-counter set map sorted-set flag expire persist \
+         batch load export namespace",
     ),
     (
         "Follow changes and conflicts",

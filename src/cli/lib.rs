@@ -389,6 +389,8 @@ mod tests {
             ["atoll", "put", "shop", "-1", "-2.5"].as_slice(),
             &["atoll", "set", "add", "shop", "s", "-1", "-2"],
             &["atoll", "map", "set", "shop", "m", "-1", "-2"],
+            &["atoll", "map", "increment", "shop", "m", "-1", "-2.5"],
+            &["atoll", "sorted-set", "set", "shop", "z", "-1", "-2.5"],
             &["atoll", "counter", "add", "shop", "n", "-12"],
         ] {
             assert!(Cli::try_parse_from(arguments).is_ok(), "{arguments:?}");

@@ -37,9 +37,9 @@ impl Paginator {
             return None;
         }
         Some(PageQuery {
-            prefix: None,
             after: self.after.as_deref(),
             limit,
+            ..PageQuery::default()
         })
     }
 

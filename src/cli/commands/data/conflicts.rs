@@ -69,19 +69,21 @@ fn describe(entry: &Conflict) -> String {
         "" => "?".to_owned(),
         _ => text::escape(content).into_owned(),
     };
+    let is_sorted_set = entry.r#type == ConflictRecordType::SortedSet;
     let value = match entry
         .value_base64
         .as_ref()
         .map(|encoded| STANDARD.decode(encoded))
     {
-        // Map fields hold JSON, which has its own quotes.
-        Some(Ok(bytes)) if entry.r#type == ConflictRecordType::Map => {
+        // Map fields hold JSON, which has its own quotes, and scores need none.
+        Some(Ok(bytes)) if entry.r#type == ConflictRecordType::Map || is_sorted_set => {
             text::preview_json(&bytes, VALUE_CHARS_SHOWN)
         }
         Some(Ok(bytes)) => text::preview(&bytes, VALUE_CHARS_SHOWN),
         _ => "(no value)".to_owned(),
     };
     let field_suffix = match &entry.field {
+        Some(name) if is_sorted_set => format!(" member \"{}\"", text::escape(name)),
         Some(name) => format!(" field \"{}\"", text::escape(name)),
         None => String::new(),
     };

@@ -22,34 +22,75 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of edits between a misspelled name and the suggested name.
 const EDITS_MAX: usize = 2;
 
-/// Prints a hint if the key exists only with other types than `kind`, or if the namespace is unused.
-pub(crate) async fn explain_record(client: &Client, record: RecordName<'_>, kind: RecordKind) {
+/// Returns the error message for a record, member or field that does not exist.
+pub(crate) fn describe(record: RecordName<'_>, kind: RecordKind, part: Option<&str>) -> String {
+    let name = kind.singular().replace('_', " ");
+    let key = text::escape(record.key);
+    let namespace = record.namespace;
+    match part.map(text::escape) {
+        Some(part) => format!(
+            "error: no {} \"{part}\" in {name} \"{key}\" of {namespace}",
+            kind.part_name()
+        ),
+        None => format!("error: no {name} \"{key}\" in {namespace}"),
+    }
+}
+
+/// Returns the type of the key if the key exists only with other types than `kind`. Prints a hint
+/// if the namespace is unused.
+async fn other_type(client: &Client, record: RecordName<'_>, kind: RecordKind) -> Option<RecordKind> {
     let mut found = first_keys(client, record.namespace, Some(record.key)).await;
     found.retain(|(_, key)| key == record.key);
     if found.iter().any(|(other, _)| *other == kind) {
-        return;
+        return None;
     }
-    let Some((other, _)) = found.first() else {
-        return explain_container(client, record.namespace).await;
+    if found.is_empty() {
+        explain_container(client, record.namespace).await;
+    }
+    found.first().map(|(other, _)| *other)
+}
+
+/// Like [`explain_record`], but for commands that have a `--type` option.
+pub(crate) async fn explain_type(client: &Client, record: RecordName<'_>, kind: RecordKind) {
+    if let Some(other) = other_type(client, record, kind).await {
+        let key = text::escape(record.key);
+        let name = type_name(other);
+        note(&format!("hint: \"{key}\" is a {name}; use --type {name}"));
+    }
+}
+
+/// Prints a hint if the key exists only with other types than `kind`, or if the namespace is unused.
+pub(crate) async fn explain_record(client: &Client, record: RecordName<'_>, kind: RecordKind) {
+    let Some(other) = other_type(client, record, kind).await else {
+        return;
     };
     let command = match other {
         RecordKind::Registers => "get",
         RecordKind::Counters => "counter get",
         RecordKind::Sets => "set members",
         RecordKind::Maps => "map fields",
+        RecordKind::SortedSets => "sorted-set members",
         RecordKind::Flags => "flag get",
         RecordKind::BoundedCounters => "bounded-counter get",
     };
     let key = text::escape(record.key);
-    let name = type_name(*other);
+    let name = type_name(other);
     note(&format!(
         "hint: \"{key}\" is a {name}; read it with `atoll {command}`"
     ));
 }
 
 /// Prints a hint after an empty listing if other types have keys, or if the namespace is unused.
-pub(crate) async fn explain_listing(client: &Client, namespace: &str, prefix: Option<&str>) {
+pub(crate) async fn explain_listing(
+    client: &Client,
+    namespace: &str,
+    kind: RecordKind,
+    prefix: Option<&str>,
+) {
     let found = first_keys(client, namespace, prefix).await;
+    if found.iter().any(|(other, _)| *other == kind) {
+        return;
+    }
     if found.is_empty() {
         return explain_container(client, namespace).await;
     }
@@ -114,8 +155,8 @@ fn suggest_namespace(list: &NamespaceNames, namespace: &str) {
 async fn first_keys(client: &Client, namespace: &str, prefix: Option<&str>) -> Vec<(RecordKind, String)> {
     let query = &PageQuery {
         prefix,
-        after: None,
         limit: 1,
+        ..PageQuery::default()
     };
     let lookups = RecordKind::value_variants().iter().map(|&kind| async move {
         let page = client.keys_page(namespace, kind, query).await.ok()?;
@@ -128,5 +169,5 @@ async fn first_keys(client: &Client, namespace: &str, prefix: Option<&str>) -> V
 
 /// Returns the value of `--type` that selects `kind`.
 fn type_name(kind: RecordKind) -> String {
-    kind.plural().trim_end_matches('s').replace('_', "-")
+    kind.singular().replace('_', "-")
 }

@@ -168,7 +168,10 @@ fn describe(line: &str) -> String {
     let part = field("member")
         .or(field("field"))
         .or(field("version_id").filter(|id| id != "null"));
-    let value = match (event.get("value"), event.get("object")) {
+    let value = match (event.get("value").or(event.get("score")), event.get("object")) {
+        _ if event["op"] == "expire" => {
+            Some(field("expires_at").map_or("(TTL removed)".to_owned(), |time| format!("at {time}")))
+        }
         (Some(Value::String(value)), _) => {
             Some(format!("= {}", text::preview(value.as_bytes(), VALUE_CHARS_MAX)))
         }

@@ -297,7 +297,7 @@ impl Namespace {
 
     /// Lists up to `limit` members of a sorted set, ordered by score and then by name.
     ///
-    /// A listing with several pages can miss or repeat a member whose score changes meanwhile.
+    /// A listing with several pages can miss or repeat a member whose score changes concurrently.
     pub fn scores(&self, key: &str, range: ScoreRange, limit: Option<usize>) -> Stream<ScoredMember> {
         let limit = limit.unwrap_or(usize::MAX);
         let page_limit = limit.min(PAGE_MEMBERS_MAX).to_string();

@@ -21,6 +21,7 @@ pub(crate) enum LineType {
     Flag,
     Set,
     Map,
+    SortedSet,
     BoundedCounter,
 }
 
@@ -48,16 +49,23 @@ pub(crate) struct RecordLine {
     pub(crate) members: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fields: Option<BTreeMap<String, Box<RawValue>>>,
-    /// Expiration time (RFC 3339).
+    /// Members of a sorted set, with their scores.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scores: Option<BTreeMap<String, Box<RawValue>>>,
+    /// Expiration time of the values on this line (RFC 3339).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expires_at: Option<String>,
+    /// Expiration time of the whole set, map or sorted set. Every line of the collection repeats
+    /// it, so that an interrupted load leaves no collection without its TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) collection_expires_at: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum LineError {
     #[error("the fields do not match the type: {0}")]
     Fields(&'static str),
-    #[error("expires_at is not a UTC time such as 2030-01-31T12:00:00Z: {0}")]
+    #[error("an expiration time is not a UTC time such as 2030-01-31T12:00:00Z: {0}")]
     Time(#[from] humantime::TimestampError),
 }
 
@@ -94,6 +102,20 @@ struct Operation<'a> {
     ttl_seconds: Option<u64>,
 }
 
+impl Overrides {
+    /// Returns the TTL for an expiration time, which is 0 if that time has passed.
+    fn ttl_until(&self, time: Option<&str>, now: SystemTime) -> Result<Option<u64>, LineError> {
+        let (None, Some(time)) = (self.ttl_seconds, time) else {
+            return Ok(self.ttl_seconds);
+        };
+        let left = humantime::parse_rfc3339(time)?
+            .duration_since(now)
+            .unwrap_or_default();
+        // Round up, so that a value never expires early.
+        Ok(Some(left.as_secs() + u64::from(left.subsec_nanos() > 0)))
+    }
+}
+
 impl RecordLine {
     /// Creates a line without a value.
     pub(crate) fn new(r#type: LineType, key: &str) -> Self {
@@ -107,7 +129,9 @@ impl RecordLine {
             sibling: false,
             members: None,
             fields: None,
+            scores: None,
             expires_at: None,
+            collection_expires_at: None,
         }
     }
 
@@ -129,20 +153,32 @@ impl RecordLine {
         now: SystemTime,
     ) -> Result<Option<Vec<u8>>, LineError> {
         let mut write = self.operation(overrides)?;
-        write.ttl_seconds = overrides.ttl_seconds;
-        if let (None, Some(time)) = (write.ttl_seconds, &self.expires_at) {
-            match humantime::parse_rfc3339(time)?.duration_since(now) {
-                // Round up, so that a value never expires early.
-                Ok(left) if !left.is_zero() => {
-                    write.ttl_seconds = Some(left.as_secs() + u64::from(left.subsec_nanos() > 0));
-                }
-                _ => return Ok(None),
+        write.ttl_seconds = overrides.ttl_until(self.expires_at.as_deref(), now)?;
+        let is_collection = matches!(self.r#type, LineType::Set | LineType::Map | LineType::SortedSet);
+        // The TTL follows the update, because an empty collection cannot have a TTL.
+        let expire = match self.collection_expires_at.as_deref() {
+            None => None,
+            Some(time) if is_collection => Some(Operation {
+                ttl_seconds: overrides.ttl_until(Some(time), now)?,
+                ..self.blank("expire")
+            }),
+            Some(_) => {
+                return Err(LineError::Fields(
+                    "only a set, map or sorted set can have `collection_expires_at`",
+                ));
             }
+        };
+        if expire
+            .iter()
+            .chain([&write])
+            .any(|operation| operation.ttl_seconds == Some(0))
+        {
+            return Ok(None);
         }
         // Resetting the counter first makes the addition safe to repeat.
         let reset =
             matches!(self.r#type, LineType::Counter | LineType::BoundedCounter).then(|| self.blank("delete"));
-        let operations: Vec<_> = reset.into_iter().chain([write]).collect();
+        let operations: Vec<_> = reset.into_iter().chain([write]).chain(expire).collect();
         let body = serde_json::to_vec(&BTreeMap::from([("operations", operations)]));
         Ok(Some(body.expect("operations are plain data with string keys")))
     }
@@ -162,6 +198,7 @@ impl RecordLine {
             self.value_base64.is_some(),
             self.members.is_some(),
             self.fields.is_some(),
+            self.scores.is_some(),
         ];
         let has_one_value = values.into_iter().filter(|is_present| *is_present).count() == 1;
         let (operation, expected) = match self.r#type {
@@ -204,6 +241,13 @@ impl RecordLine {
                     ..self.blank("update")
                 }),
                 "a map needs only `fields`",
+            ),
+            LineType::SortedSet => (
+                self.scores.as_ref().map(|scores| Operation {
+                    set: Some(scores),
+                    ..self.blank("update")
+                }),
+                "a sorted set needs only `scores`",
             ),
         };
         operation

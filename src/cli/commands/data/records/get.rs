@@ -1,16 +1,22 @@
-//! `atoll get`: reads a register, byte for byte.
+//! `atoll get`: reads one register byte for byte, or several registers as lines.
 
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use atoll_client::node::types::{RecordKind, RegisterResponse, RegisterValue, Siblings};
+use atoll_client::Target;
+use atoll_client::node::types::{RecordKind, RecordName, RegisterResponse, RegisterValue, Siblings};
+use atoll_core::model::ids::Key;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use serde::Deserialize;
+use serde_json::value::{RawValue, to_raw_value};
 
-use crate::args::RecordArgs;
+use crate::args::{RecordArgs, parse_key};
+use crate::client::Client;
 use crate::client_command::Context;
-use crate::commands::data::missing;
+use crate::commands::data::{keys, missing};
 use crate::error::{CliError, CommandOutcome, note};
 use crate::output::replacement_options;
 use crate::text;
@@ -21,16 +27,25 @@ use crate::text;
   atoll get packages vim
   atoll get assets logo.png --output logo.png
   atoll get packages vim --json          value with version, content type and session token
+  atoll get packages vim git curl
+
+With one key, writes the raw value to stdout. With several keys, prints the key, a tab and the value on one line each, escaped as by `atoll list`; --json prints one object per key.
 
 For concurrent editing in a namespace with the siblings policy:
   atoll get wiki home --output home.md --context-file home.read
   atoll put wiki home @home.md --context-file home.read
 The write then replaces only the versions that were read.
 
-The exit code is 1 if the register does not exist or has several concurrent versions (only in namespaces that keep siblings). --json shows the versions, and `atoll put --context` replaces them.")]
+The exit code is 1 if a register does not exist or has several concurrent versions (only in namespaces that keep siblings). --json shows the versions, and `atoll put --context` replaces them.")]
 pub(crate) struct GetArgs {
     #[command(flatten)]
     record: RecordArgs,
+    /// More keys to read with the same request, up to 1000 in total
+    #[arg(
+        value_parser = parse_key, allow_negative_numbers = true,
+        conflicts_with_all = ["output", "context_file", "siblings"]
+    )]
+    more_keys: Vec<Key>,
     /// Write the value to a file, replacing the file atomically
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -46,8 +61,10 @@ pub(crate) struct GetArgs {
 /// Runs `get`.
 pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
+    if !args.more_keys.is_empty() {
+        return get_many(&client, &args, context).await;
+    }
     let key = text::escape(args.record.key.as_str());
-    let namespace = &args.record.namespace;
     let response = client.register_get(args.record.name(), args.siblings).await?;
     let causal_context = match &response {
         Some(RegisterResponse::Value(value)) => value.receipt.context.as_deref(),
@@ -59,7 +76,11 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandO
     }
     match response {
         None => {
-            note(&format!("error: no register \"{key}\" in {namespace}"));
+            note(&missing::describe(
+                args.record.name(),
+                RecordKind::Registers,
+                None,
+            ));
             missing::explain_record(&client, args.record.name(), RecordKind::Registers).await;
             Ok(CommandOutcome::Negative)
         }
@@ -83,6 +104,48 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandO
             Ok(CommandOutcome::Negative)
         }
     }
+}
+
+/// Prints several registers in the order of the arguments.
+async fn get_many(
+    client: &Client,
+    args: &GetArgs,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
+    #[derive(Deserialize)]
+    struct Response {
+        results: Vec<Box<RawValue>>,
+    }
+    let kind = RecordKind::Registers;
+    let namespace = args.record.namespace.as_str();
+    let all_keys = std::iter::once(&args.record.key).chain(&args.more_keys);
+    let targets = Vec::from_iter(all_keys.map(|key| Target::new(kind, key.as_str())));
+    let Response { results } = client.read_many(namespace, &targets).await?;
+    let mut first_missing = None;
+    let mut has_siblings = false;
+    for (&Target { key, .. }, result) in targets.iter().zip(&results) {
+        let mut fields: BTreeMap<String, Box<RawValue>> =
+            serde_json::from_str(result.get()).map_err(keys::invalid_entry)?;
+        let record = RecordName { namespace, key };
+        let is_found = fields.get("found").is_some_and(|found| found.get() == "true");
+        if !is_found {
+            first_missing.get_or_insert(record);
+        }
+        has_siblings |= fields.contains_key("siblings");
+        if context.connection.json {
+            let key = to_raw_value(key).expect("strings always serialize");
+            fields.insert("key".to_owned(), key);
+            context.output.json(&fields)?;
+        } else if is_found {
+            context.output.line(&keys::value_line(key, result.get())?)?;
+        } else {
+            note(&missing::describe(record, kind, None));
+        }
+    }
+    if let Some(record) = first_missing {
+        missing::explain_record(client, record, kind).await;
+    }
+    Ok(CommandOutcome::from(first_missing.is_none() && !has_siblings))
 }
 
 fn describe_siblings(key: &str, siblings: &Siblings) -> String {

@@ -7,14 +7,13 @@ use atoll_client::node::types::RecordKind::Maps;
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
 use clap::{Args, Subcommand};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::args::{RecordArgs, ValueSource, parse_sub_key};
+use super::collection::{Collection, CollectionCommand, IncrementArgs};
+use crate::args::{RangeArgs, RecordArgs, ValueSource, parse_sub_key};
 use crate::client_command::Context;
-use crate::commands::data::missing;
-use crate::error::{CliError, CommandOutcome, note};
-use crate::pages::Paginator;
+use crate::error::{CliError, CommandOutcome};
 use crate::{text, units};
 
 /// Number of characters of an invalid value that its error message shows.
@@ -29,6 +28,16 @@ pub(crate) enum MapCommand {
   atoll map set users alice name '\"Alice\"'          strings need JSON quotes
   atoll map set users alice address @address.json")]
     Set(MapSetArgs),
+    /// Add to a numeric field and print the result; a missing field counts as 0
+    Increment {
+        #[command(flatten)]
+        record: RecordArgs,
+        /// Field name
+        #[arg(value_parser = parse_sub_key, allow_negative_numbers = true)]
+        field: SubKey,
+        #[command(flatten)]
+        args: IncrementArgs,
+    },
     /// Print a field's JSON
     Get {
         #[command(flatten)]
@@ -45,14 +54,10 @@ pub(crate) enum MapCommand {
         #[arg(required = true, value_parser = parse_sub_key, allow_negative_numbers = true)]
         fields: Vec<SubKey>,
     },
-    /// Delete the whole map; fields written concurrently in other regions remain
-    #[command(alias = "drop")]
-    Delete {
-        #[command(flatten)]
-        record: RecordArgs,
-    },
     /// List the fields in byte order: field, tab, JSON; with --json one object per line
     Fields(FieldsArgs),
+    #[command(flatten)]
+    Collection(CollectionCommand),
 }
 
 /// Arguments of `map set`.
@@ -76,101 +81,37 @@ pub(crate) struct MapSetArgs {
 pub(crate) struct FieldsArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// Start the listing after this field
-    #[arg(long, value_name = "FIELD")]
-    after: Option<String>,
-    /// Maximum number of fields to list [default: all]
-    #[arg(long, value_name = "N")]
-    limit: Option<u64>,
-}
-
-/// Fields to write or remove.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum MapChange<'a> {
-    Set(BTreeMap<&'a str, &'a RawValue>),
-    Remove(&'a [SubKey]),
-}
-
-/// The numbers of fields that a map update set and removed. The counts are absent if the access key
-/// is not allowed to read the map.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct MapChanged {
-    /// Number of fields written.
-    set: Option<u64>,
-    /// Number of existing fields that were removed.
-    removed: Option<u64>,
-}
-
-/// A page of fields.
-#[derive(Debug, Deserialize)]
-struct FieldsPage {
-    /// Field names and their raw JSON values.
-    fields: BTreeMap<String, Box<RawValue>>,
-    /// Cursor for the next page.
-    next: Option<String>,
+    #[command(flatten)]
+    range: RangeArgs,
 }
 
 /// Runs `map`.
 pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
-        MapCommand::Set(args) => set(args, context).await,
+        MapCommand::Set(args) => {
+            let value = parse_json(&ValueSource::parse(args.value).read_text(limits::VALUE_BYTES_MAX)?)?;
+            let map = Collection::new(Maps, &args.record, context)?;
+            map.set(&args.field, &value, args.ttl_seconds, context).await
+        }
+        MapCommand::Increment { record, field, args } => {
+            let map = Collection::new(Maps, &record, context)?;
+            map.increment(&field, args, context).await
+        }
         MapCommand::Get { record, field } => {
-            let client = context.connection.client()?;
-            let value: Option<Box<RawValue>> = client
-                .read_record("get a field of", Maps, record.name(), Some(field.as_str()))
-                .await?;
-            let Some(value) = value else {
-                let key = text::escape(record.key.as_str());
-                let field = text::escape(field.as_str());
-                note(&format!(
-                    "error: no field \"{field}\" in map \"{key}\" of {}",
-                    record.namespace
-                ));
-                missing::explain_record(&client, record.name(), Maps).await;
+            let map = Collection::new(Maps, &record, context)?;
+            let Some(value) = map.get::<Box<RawValue>>(&field).await? else {
                 return Ok(CommandOutcome::Negative);
             };
             context.output.json(&value)?;
             Ok(CommandOutcome::Success)
         }
         MapCommand::Remove { record, fields } => {
-            let changed = send(&record, &MapChange::Remove(&fields), None, context).await?;
-            if context.connection.json {
-                context.output.json(&changed)?;
-            } else if let Some(removed) = changed.removed {
-                context
-                    .output
-                    .line(&format!("{} removed", text::plural(removed, "field")))?;
-            }
-            Ok(CommandOutcome::Success)
-        }
-        MapCommand::Delete { record } => {
-            let client = context.connection.client()?;
-            let receipt = client.write_record("delete", Maps, record.name(), None).await?;
-            context.show_if_json(&receipt)?;
-            Ok(CommandOutcome::Success)
+            let map = Collection::new(Maps, &record, context)?;
+            map.remove(&fields, context).await
         }
         MapCommand::Fields(args) => fields(args, context).await,
+        MapCommand::Collection(command) => command.run(Maps, context).await,
     }
-}
-
-async fn set(args: MapSetArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let value = parse_json(&ValueSource::parse(args.value).read_text(limits::VALUE_BYTES_MAX)?)?;
-    let change = MapChange::Set(BTreeMap::from([(args.field.as_str(), &*value)]));
-    let changed = send(&args.record, &change, args.ttl_seconds, context).await?;
-    context.show_if_json(&changed)?;
-    Ok(CommandOutcome::Success)
-}
-
-async fn send(
-    record: &RecordArgs,
-    change: &MapChange<'_>,
-    ttl_seconds: Option<u64>,
-    context: &Context,
-) -> Result<MapChanged, CliError> {
-    let client = context.connection.client()?;
-    let changed = client.change_record("change", Maps, record.name(), (change, ttl_seconds), None);
-    Ok(changed.await?)
 }
 
 /// A field with its raw JSON value, which preserves the precision of numbers.
@@ -181,30 +122,20 @@ struct Field<'a> {
 }
 
 async fn fields(args: FieldsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let client = context.connection.client()?;
-    let mut pages = Paginator::new(args.after.clone(), args.limit);
-    while let Some(query) = pages.query() {
-        let page: FieldsPage = client
-            .parts_page("list the fields of", Maps, args.record.name(), &query)
-            .await?;
-        if page.fields.is_empty() && query.after.is_none() {
-            missing::explain_record(&client, args.record.name(), Maps).await;
+    let filter = args.range.filter();
+    let print = |fields: BTreeMap<String, Box<RawValue>>, context: &mut Context| {
+        let mut fields = Vec::from_iter(fields);
+        if filter.names.reverse {
+            fields.reverse();
         }
-        for (field, value) in &page.fields {
-            if context.connection.json {
-                context.output.json(&Field { field, value })?;
-            } else {
-                context.output.line(&format!(
-                    "{}\t{}",
-                    text::escape(field),
-                    text::json_line(value.get())
-                ))?;
-            }
+        for (field, value) in &fields {
+            let line = format!("{}\t{}", text::escape(field), text::json_line(value.get()));
+            context.show(&Field { field, value }, &line)?;
         }
-        context.output.flush()?;
-        pages.advance(page.fields.len(), page.next)?;
-    }
-    Ok(CommandOutcome::Success)
+        Ok(fields.len())
+    };
+    let map = Collection::new(Maps, &args.record, context)?;
+    map.list(args.range.pages(), filter, context, print).await
 }
 
 /// Validates JSON and keeps it verbatim to preserve the precision of numbers.

@@ -2,6 +2,7 @@
 //! client's `RecordKind`, and implement the command in a new submodule.
 
 mod bounded_counter;
+mod collection;
 mod counter;
 mod delete;
 mod flag;
@@ -9,6 +10,8 @@ mod get;
 mod map;
 mod put;
 mod set;
+mod sorted_set;
+mod ttl;
 
 use clap::Subcommand;
 
@@ -20,7 +23,7 @@ use crate::error::{CliError, CommandOutcome};
 pub(crate) enum RecordCommand {
     /// Write a register
     Put(put::PutArgs),
-    /// Read a register and write its raw value to stdout
+    /// Read one or several registers
     Get(get::GetArgs),
     /// Delete a register
     Delete(delete::DeleteArgs),
@@ -36,9 +39,16 @@ pub(crate) enum RecordCommand {
     /// Change or read a map, whose fields hold JSON
     #[command(subcommand)]
     Map(map::MapCommand),
+    /// Change or read a sorted set, whose members are ordered by score
+    #[command(subcommand)]
+    SortedSet(sorted_set::SortedSetCommand),
     /// Enable, disable or read a flag
     #[command(subcommand)]
     Flag(flag::FlagCommand),
+    /// Set the TTL of a record, member or field without changing its value
+    Expire(ttl::ExpireArgs),
+    /// Remove the TTL of a record, member or field
+    Persist(ttl::TargetArgs),
 }
 
 impl RecordCommand {
@@ -51,6 +61,9 @@ impl RecordCommand {
             Self::BoundedCounter(command) => bounded_counter::run(command, context).await,
             Self::Set(command) => set::run(command, context).await,
             Self::Map(command) => map::run(command, context).await,
+            Self::SortedSet(command) => sorted_set::run(command, context).await,
+            Self::Expire(args) => ttl::run(args.target, Some(args.ttl_seconds), context).await,
+            Self::Persist(target) => ttl::run(target, None, context).await,
             Self::Flag(command) => flag::run(command, context).await,
         }
     }

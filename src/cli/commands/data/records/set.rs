@@ -9,14 +9,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::io::BufReader;
 
-use crate::args::{RecordArgs, hint_if_terminal, parse_sub_key};
+use super::collection::{Collection, CollectionCommand};
+use crate::args::{RangeArgs, RecordArgs, hint_if_terminal, parse_sub_key};
 use crate::client::Client;
 use crate::client_command::Context;
-use crate::commands::data::missing;
 use crate::error::{CliError, CommandOutcome};
 use crate::limits::MEMBER_BATCH_BYTES_MAX;
 use crate::lines::LineReader;
-use crate::pages::Paginator;
 use crate::{text, units};
 
 /// Subcommands of `set`.
@@ -36,12 +35,6 @@ Examples:
     },
     /// Remove members
     Remove(SetChangeArgs),
-    /// Delete the whole set; members written concurrently in other regions remain
-    #[command(alias = "drop")]
-    Delete {
-        #[command(flatten)]
-        record: RecordArgs,
-    },
     /// List the members in byte order, one per line, escaped as keys are by `atoll list`
     Members(MembersArgs),
     /// Check whether the set contains a member; prints true (exit code 0) or false (exit code 1)
@@ -52,6 +45,8 @@ Examples:
         #[arg(value_parser = parse_sub_key, allow_negative_numbers = true)]
         member: SubKey,
     },
+    #[command(flatten)]
+    Collection(CollectionCommand),
 }
 
 /// Arguments of `set add` and `set remove`.
@@ -70,12 +65,8 @@ pub(crate) struct SetChangeArgs {
 pub(crate) struct MembersArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// Start the listing after this member
-    #[arg(long, value_name = "MEMBER")]
-    after: Option<String>,
-    /// Maximum number of members to list [default: all]
-    #[arg(long, value_name = "N")]
-    limit: Option<u64>,
+    #[command(flatten)]
+    range: RangeArgs,
     /// Print members without escaping
     #[arg(long, conflicts_with = "json")]
     raw: bool,
@@ -97,26 +88,12 @@ struct SetChanged {
     removed: Option<u64>,
 }
 
-/// A page of members.
-#[derive(Debug, Deserialize)]
-struct MembersPage {
-    /// The members in byte order.
-    members: Vec<String>,
-    /// Cursor for the next page.
-    next: Option<String>,
-}
-
 /// Runs `set`.
 pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         SetCommand::Add { args, ttl_seconds } => change(args, Direction::Add { ttl_seconds }, context).await,
         SetCommand::Remove(args) => change(args, Direction::Remove, context).await,
-        SetCommand::Delete { record } => {
-            let client = context.connection.client()?;
-            let receipt = client.write_record("delete", Sets, record.name(), None).await?;
-            context.show_if_json(&receipt)?;
-            Ok(CommandOutcome::Success)
-        }
+        SetCommand::Collection(command) => command.run(Sets, context).await,
         SetCommand::Members(args) => members(args, context).await,
         SetCommand::Contains { record, member } => {
             let client = context.connection.client()?;
@@ -132,28 +109,19 @@ pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<Co
 }
 
 async fn members(args: MembersArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let client = context.connection.client()?;
-    let mut pages = Paginator::new(args.after.clone(), args.limit);
-    while let Some(query) = pages.query() {
-        let page: MembersPage = client
-            .parts_page("list the members of", Sets, args.record.name(), &query)
-            .await?;
-        if page.members.is_empty() && query.after.is_none() {
-            missing::explain_record(&client, args.record.name(), Sets).await;
-        }
-        for member in &page.members {
-            if context.connection.json {
-                context.output.json(member)?;
-            } else if args.raw {
+    let print = |members: Vec<String>, context: &mut Context| {
+        for member in &members {
+            if args.raw && !context.connection.json {
                 context.output.raw_line(member)?;
             } else {
-                context.output.line(&text::escape(member))?;
+                context.show(member, &text::escape(member))?;
             }
         }
-        context.output.flush()?;
-        pages.advance(page.members.len(), page.next)?;
-    }
-    Ok(CommandOutcome::Success)
+        Ok(members.len())
+    };
+    let set = Collection::new(Sets, &args.record, context)?;
+    set.list(args.range.pages(), args.range.filter(), context, print)
+        .await
 }
 
 async fn change(

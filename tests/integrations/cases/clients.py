@@ -252,7 +252,8 @@ def ranges(run):
     client, names = run.client(), [f"{{a}} +{number:04}" for number in range(1200)]
     for part in names[:600], names[600:]:
         client.write(*(["put", name, name] for name in part))
-        client.write(["add_members", "all", part], ["set_fields", "all", dict.fromkeys(part, 1)])
+        client.write(["add_members", "all", part])
+        client.write(["set_fields", "all", dict.fromkeys(part, 1)])
     for reverse in False, True:
         options = {"start": names[50], "end": names[1150], "reverse": reverse}
         expected = sorted(names[50:1150], reverse=reverse)

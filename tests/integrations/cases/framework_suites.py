@@ -53,4 +53,5 @@ def limits_suite(sandbox):
     source = unpack_source(sandbox, "limits")
     # The suite's own options and fixtures start Redis, Memcached and MongoDB in Docker.
     options = ("--noconftest", "-o", "addopts=", "-p", "limits_suite")
+    options += ("-o", "asyncio_default_fixture_loop_scope=function")
     return run_pytest(sandbox, source, LIMITS_EXCEPTIONS, *options, *LIMITS_TESTS)

@@ -1,5 +1,7 @@
 //! `atoll load` reads back what `atoll export` writes.
 
+use std::time::{Duration, SystemTime};
+
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, atoll, atoll_with_input};
@@ -106,4 +108,50 @@ async fn every_record_type_survives_export_and_load() {
         &url,
     ];
     assert_eq!(atoll(&sets).expect(0).stdout.lines().count(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sorted_sets_and_collection_ttls_survive_export_and_load() {
+    let cluster = Cluster::builder().regions(1).start().await;
+    let url = cluster.us().url();
+    let load = |namespace, input: &str| {
+        let load = ["load", "-", "--namespace", namespace, "--endpoint", &url];
+        atoll_with_input(&load, input.as_bytes()).expect(0);
+    };
+    let export = |namespace| atoll(&["export", namespace, "--endpoint", &url]).expect(0).stdout;
+    let in_hours = |hours| {
+        let time = SystemTime::now() + Duration::from_hours(hours);
+        humantime::format_rfc3339(time).to_string()
+    };
+    let scores =
+        Value::from_iter((0..999).map(|number| (format!("{number:03}"), f64::from(number) / 7.0 + 0.01)));
+    let lines = [
+        json!({"type": "set", "key": "s", "members": ["a"], "collection_expires_at": in_hours(1)}),
+        json!({"type": "map", "key": "m", "fields": {"f": 1}, "expires_at": in_hours(2), "collection_expires_at": in_hours(1)}),
+        json!({"type": "sorted_set", "key": "z", "scores": scores, "collection_expires_at": in_hours(2)}),
+        json!({"type": "sorted_set", "key": "z", "scores": {"last": 1000}, "expires_at": in_hours(1), "collection_expires_at": in_hours(2)}),
+    ];
+    let expired = json!({"type": "set", "key": "old", "members": ["a"], "collection_expires_at": "2001-01-01T00:00:00Z"});
+    let input: String = lines
+        .iter()
+        .chain([&expired])
+        .map(|line| format!("{line}\n"))
+        .collect();
+    load("shop", &input);
+    load("copy", &export("shop"));
+
+    let copied = export("copy");
+    assert_eq!(copied.lines().count(), lines.len());
+    for (original, copy) in lines.iter().zip(copied.lines()) {
+        let mut copy: Value = serde_json::from_str(copy).unwrap();
+        for field in ["expires_at", "collection_expires_at"] {
+            let Some(time) = original.get(field) else { continue };
+            let [expected, actual] =
+                [time, &copy[field]].map(|time| humantime::parse_rfc3339(time.as_str().unwrap()).unwrap());
+            let rounding = Duration::from_secs(1);
+            assert!((actual + rounding).duration_since(expected).unwrap().as_secs() < 60);
+            copy[field] = time.clone();
+        }
+        assert_eq!(&copy, original);
+    }
 }

@@ -5,5 +5,6 @@ mod configurations;
 mod dev;
 mod export;
 mod logins;
+mod records;
 mod scripts;
 mod supervised;

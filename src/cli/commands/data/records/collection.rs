@@ -7,7 +7,7 @@ use atoll_core::model::ids::SubKey;
 use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::args::{self, IdempotencyArgs, RecordArgs};
 use crate::client::Client;
@@ -55,7 +55,7 @@ impl CollectionCommand {
 #[derive(Debug, Args)]
 pub(crate) struct IncrementArgs {
     /// Amount to add; may be negative or fractional
-    #[arg(default_value = "1", value_parser = parse_number, allow_negative_numbers = true)]
+    #[arg(default_value = "1", value_parser = parse_number, allow_hyphen_values = true)]
     amount: Box<RawValue>,
     /// If the increment creates the entry, expire the entry after this time, such as 90s or 7d
     #[arg(long = "ttl", value_name = "DURATION", value_parser = units::as_seconds(1..=u64::MAX))]
@@ -64,11 +64,15 @@ pub(crate) struct IncrementArgs {
     idempotency: IdempotencyArgs,
 }
 
-/// Parses a finite number for clap, and keeps its digits so that large integers stay exact.
+/// Parses a finite number for clap, and converts it to JSON. Integers of up to 128 bits stay exact.
 pub(super) fn parse_number(text: &str) -> Result<Box<RawValue>, &'static str> {
-    serde_json::from_str::<f64>(text)
-        .and_then(|_| serde_json::from_str(text))
-        .map_err(|_| "expected a finite number, such as 10, -0.5 or 1e6")
+    let number = text.parse::<f64>().ok().filter(|number| number.is_finite());
+    let number = number.ok_or("expected a finite number, such as 10, -0.5 or 1e6")?;
+    let json = match text.parse::<i128>() {
+        Ok(integer) => to_raw_value(&integer),
+        Err(_) => to_raw_value(&number),
+    };
+    Ok(json.expect("numbers always serialize"))
 }
 
 /// An update of a map or a sorted set.

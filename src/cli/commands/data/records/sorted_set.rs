@@ -27,7 +27,7 @@ pub(crate) enum SortedSetCommand {
         #[command(flatten)]
         target: MemberArgs,
         /// The score, which is stored as a 64-bit float
-        #[arg(value_parser = parse_number, allow_negative_numbers = true)]
+        #[arg(value_parser = parse_number, allow_hyphen_values = true)]
         score: Box<RawValue>,
         /// Expire the member after this time, such as 90s or 7d
         #[arg(long = "ttl", value_name = "DURATION", value_parser = units::as_seconds(1..=u64::MAX))]

@@ -27,8 +27,7 @@ LIMITS_TESTS = (
 )
 
 
-def run_pytest(sandbox, source, exceptions, *arguments):
-    cluster = sandbox.cluster("suite", regions=REGIONS)
+def run_pytest(sandbox, cluster, source, exceptions, *arguments):
     environment = os.environ | {
         "PYTHONPATH": f"{SUPPORT}:{Path('src/clients/python').resolve()}",
         "SUITE_ENDPOINTS": ",".join(node.url for node in cluster.nodes),
@@ -45,7 +44,8 @@ def run_pytest(sandbox, source, exceptions, *arguments):
 @case
 def django_suite(sandbox):
     source = unpack_source(sandbox, "django") / "tests"
-    return run_pytest(sandbox, source, DJANGO_EXCEPTIONS, SUPPORT / "django_suite.py")
+    cluster = sandbox.cluster("suite", regions=REGIONS)
+    return run_pytest(sandbox, cluster, source, DJANGO_EXCEPTIONS, SUPPORT / "django_suite.py")
 
 
 @case
@@ -54,4 +54,6 @@ def limits_suite(sandbox):
     # The suite's own options and fixtures start Redis, Memcached and MongoDB in Docker.
     options = ("--noconftest", "-o", "addopts=", "-p", "limits_suite")
     options += ("-o", "asyncio_default_fixture_loop_scope=function")
-    return run_pytest(sandbox, source, LIMITS_EXCEPTIONS, *options, *LIMITS_TESTS)
+    # Some tests need a request to take less than 20 ms, so other nodes must not compete for the CPU.
+    cluster = sandbox.cluster("suite")
+    return run_pytest(sandbox, cluster, source, LIMITS_EXCEPTIONS, *options, *LIMITS_TESTS)

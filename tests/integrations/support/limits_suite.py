@@ -20,7 +20,7 @@ def pytest_generate_tests(metafunc):
         "expected_instance": AsyncAtollStorage if is_async else AtollStorage,
     }
     names = [name for name in values if name in metafunc.fixturenames]
-    # Some tests allow only 10 ms for a request. The suite also repeats them for other remote storages.
+    # Some tests allow only 20 ms for a request. The suite also repeats its tests for Memcached.
     marks = pytest.mark.flaky(max_runs=5)
     arguments = pytest.param(*(values[name] for name in names), id="async" if is_async else "sync", marks=marks)
     metafunc.parametrize(names, [arguments])

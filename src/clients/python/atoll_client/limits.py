@@ -162,7 +162,9 @@ class AtollStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, Ti
         counters = self.sliding_window_keys(self._key(key), expiry, now)
         entries = self._connection.records.read_many(Read("counter", counter) for counter in counters)
         previous_count, current_count = (entry.value if entry else 0 for entry in entries)
-        remaining = expiry - now % expiry
+        window_end = now - now % expiry + expiry
+        # The caller adds this duration to the current time, so it must exclude the time of the request.
+        remaining = max(window_end - time.time(), 0)
         return previous_count, remaining if previous_count else 0.0, current_count, remaining + expiry
 
 

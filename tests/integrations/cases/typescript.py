@@ -16,8 +16,9 @@ from cluster import REGIONS, Skipped, command, until
 from harness import case, check, cli, cli_json, note
 
 PACKAGE = SOURCES / "typescript"
-# Scenarios that count connections or attempts, which a browser manages itself, or that set a CA.
+# Scenarios that control connections, inject responses without CORS headers, or set a CA.
 NODE_ONLY = (
+    "exceeded_quota_is_final",
     "global_name",
     "lost_responses",
     "many_keys_fail_over",

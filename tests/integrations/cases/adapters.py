@@ -27,7 +27,7 @@ from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.cache import CacheKeyWarning
 from django.http import HttpResponse
 from django.test import RequestFactory, override_settings
-from harness import MIB, case, check, note
+from harness import MIB, case, check, cli, note
 from limits.errors import ConfigurationError, StorageError
 from limits.strategies import STRATEGIES
 
@@ -81,6 +81,14 @@ def atomic_add_and_incr(app):
     equal(sum(in_threads(lambda: app.cache().add("n", 0), 32)), 1)
     equal(sorted(in_threads(lambda: app.cache().incr("n"), 64)), list(range(1, 65)))
     equal(sorted(in_threads(lambda: asyncio.run(app.cache().aincr("n")), 32)), list(range(65, 97)))
+
+
+@situation
+def lock_across_regions(app):
+    cli(app.east, "namespace", "put", app.namespace, "--home-region", EAST)
+    caches = [app.cache([node], consistency="strong") for node in app.cluster.nodes]
+    with ThreadPoolExecutor() as threads:
+        equal(sum(threads.map(lambda cache: cache.add("lock", 1), caches)), 1)
 
 
 @situation

@@ -24,6 +24,8 @@ const CHECKS: &[Check] = &[
     inverted_or_empty_range_matches_no_keys,
     scan_is_in_byte_order_and_stops_on_break,
     last_matches_final_scan_entry,
+    reverse_scan_mirrors_scan,
+    get_each_reads_one_snapshot_in_the_given_order,
     scan_reads_a_consistent_snapshot,
     scan_visitor_can_reenter_store,
     view_reads_a_consistent_snapshot,
@@ -183,6 +185,40 @@ fn scan_is_in_byte_order_and_stops_on_break(harness: &mut dyn StoreHarness) {
     };
     store.scan(Family::Rows, b"", b"\xff", &mut visit).unwrap();
     assert_eq!(visited, 2);
+}
+
+fn reverse_scan_mirrors_scan(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
+    let stored = [&b""[..], b"a", b"a\0", b"b", b"\xff"];
+    for key in stored {
+        put(store, key, b"");
+    }
+    for from in stored {
+        for to in stored {
+            let mut reversed = Vec::new();
+            let mut visit = |key: &[u8], _: &[u8]| {
+                reversed.insert(0, key.to_vec());
+                ControlFlow::Continue(())
+            };
+            store.scan_reverse(Family::Rows, from, to, &mut visit).unwrap();
+            assert_eq!(reversed, keys(store, from, to));
+        }
+    }
+}
+
+fn get_each_reads_one_snapshot_in_the_given_order(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
+    put(store, b"a", b"1");
+    put(store, b"b", b"2");
+    let mut values = Vec::new();
+    let mut visit = |_: &[u8], value: &[u8]| {
+        values.extend_from_slice(value);
+        put(store, b"a", b"later");
+        ControlFlow::Continue(())
+    };
+    let requested = ["b", "missing", "a", "b"].map(Vec::from);
+    store.get_each(Family::Rows, &requested, &mut visit).unwrap();
+    assert_eq!(values, b"212");
 }
 
 fn last_matches_final_scan_entry(harness: &mut dyn StoreHarness) {

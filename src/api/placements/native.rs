@@ -223,5 +223,6 @@ pub(crate) async fn forward(
         let request = Request::from_parts(parts.clone(), body.take());
         return Ok(engine.execute(request, Routed::Remotely).await);
     }
-    proxy(&api.engines, remote, http.caller, pin, parts, body).await
+    let is_write = http.endpoint.writes();
+    proxy(&api.engines, remote, http.caller, pin, is_write, parts, body).await
 }

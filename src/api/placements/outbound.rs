@@ -61,18 +61,20 @@ impl From<PeerHttpError> for Failure {
     }
 }
 
-/// Executes an authenticated request in the best available region of `remote`.
+/// Executes an authenticated request in the best available region of `remote`. Unless `is_write`,
+/// an interrupted request is repeated in the next region.
 pub(crate) async fn proxy(
     engines: &EngineRouter,
     remote: &Remote,
     caller: &Caller,
     pin: Option<PinKey>,
+    is_write: bool,
     parts: &Parts,
     body: &mut RequestBody,
 ) -> HttpResult {
     let stopping = || RequestError::unavailable("this node is stopping: nothing was changed; try again");
     let global = engines.running(None).ok_or_else(stopping)?;
-    let mut exchange = Exchange::prepare(&global.native, remote, caller, parts, body).await?;
+    let mut exchange = Exchange::prepare(&global.native, remote, caller, is_write, parts, body).await?;
     let result = Box::pin(exchange.run(remote, pin, body)).await;
     let counts = engines.counters.placements.get(remote.placement);
     match result {
@@ -99,6 +101,7 @@ impl<'a> Exchange<'a> {
         api: &'a NativeApi,
         remote: &Remote,
         caller: &Caller,
+        is_write: bool,
         parts: &Parts,
         body: &mut RequestBody,
     ) -> Result<Self, Problem> {
@@ -131,7 +134,7 @@ impl<'a> Exchange<'a> {
                 length,
                 stream_key: None,
             },
-            is_write: !parts.method.is_safe(),
+            is_write,
             tracked: None,
             permits: Arc::new(Permits {
                 admission,

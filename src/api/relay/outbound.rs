@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::body::RequestBody;
-use crate::endpoints::{Handler, Verb};
+use crate::endpoints::Handler;
 use crate::http_request::HttpRequest;
 use crate::peer_http::channel::{Incoming, Permits};
 use crate::peer_http::client::{self, PeerHttpError};
@@ -75,9 +75,9 @@ pub(crate) fn forward<'a>(
             .and_then(into_http)
             .ok_or_else(|| RequestError::Unavailable {
                 reason: format!("{target} returned an invalid response: send the request there directly"),
-                outcome_unknown: http.verb.writes(),
+                outcome_unknown: http.endpoint.writes(),
             })?;
-        if http.verb.writes() {
+        if http.endpoint.writes() {
             // The write has been applied, so its response must not be rejected.
             Ok(response)
         } else {
@@ -101,7 +101,7 @@ async fn exchange(
     request: RelayedRequest,
 ) -> Result<Option<RelayedResponse>, Problem> {
     let routes = &api.data.relay;
-    let is_write = http.verb.writes();
+    let is_write = http.endpoint.writes();
     let default_timeout = if is_administrative(http) && is_write {
         Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX)
     } else {
@@ -119,7 +119,7 @@ async fn exchange(
     } else {
         buffered::exchange(api, connection.as_ref(), &request, timeout).await
     };
-    result.map_err(|error| describe(error, target, http.verb).into())
+    result.map_err(|error| describe(error, target, is_write).into())
 }
 
 /// Sends a request on its own stream, and waits up to `timeout` for the complete response.
@@ -164,13 +164,13 @@ async fn collect(mut incoming: Incoming) -> Option<RelayedResponse> {
     })
 }
 
-fn describe(error: PeerHttpError, target: RelayTarget, verb: Verb) -> RequestError {
+fn describe(error: PeerHttpError, target: RelayTarget, is_write: bool) -> RequestError {
     match error {
         PeerHttpError::NotServing => target.unreachable("it is starting or shutting down"),
         PeerHttpError::Overloaded => target.unreachable("it is overloaded"),
         PeerHttpError::KeyMismatch => target.unreachable("the two nodes do not have the same auth.key"),
         PeerHttpError::NoResponse(error) => {
-            let outcome_unknown = verb.writes() && error.may_have_run;
+            let outcome_unknown = is_write && error.may_have_run;
             let advice = if outcome_unknown {
                 "the request may have taken effect there, so check before you repeat it"
             } else {

@@ -334,7 +334,7 @@ fn merge<T, K: Ord + Clone>(
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::results::ListedKey;
+    use atoll_core::model::results::{ListedKey, ListingPage};
 
     use super::*;
 

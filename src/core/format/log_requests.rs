@@ -23,6 +23,9 @@ pub enum LogRequest {
     Oldest,
     /// Reads the current values of the selected rows, starting at a storage key.
     Scan(Selector, Bytes),
+    /// Like `Scan`, but includes the members of an expired collection until they are purged, because
+    /// a TTL extension restores them without events. Requires feature level 3.
+    Snapshot(Selector, Bytes),
 }
 
 /// Selects the output of a [`LogRequest::Read`].

@@ -17,9 +17,10 @@ use atoll_core::model::objects::object::{is_version, owning_version};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::records::change::{Change, Commit};
-use atoll_core::model::records::rows::{Collection, Row};
+use atoll_core::model::records::rows::{Collection, Delta, Row};
 use atoll_core::model::records::{RecordType, RowId};
 use atoll_core::model::services::{ChangeId, Effect, Event, Resolution, Selector, Value};
+use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::Family;
 use atoll_storage::partition::{
@@ -47,9 +48,27 @@ pub fn value_of(reader: &LiveRowReader<'_>, id: &RowId) -> Result<Option<Value>,
             .and_then(|marker| marker.expires_at(now));
         return Ok(expires_at.map(|expires_at| Value::CollectionTtl { expires_at }));
     }
-    let row = reader.row(id)?;
+    Ok(value_of_row(&reader.row(id)?, now))
+}
+
+/// Returns the value of a row as feeds report it. An expired collection keeps its TTL and its
+/// members until they are purged.
+fn reported_value(reader: &LiveRowReader<'_>, id: &RowId) -> Result<Option<Value>, RequestError> {
+    let visible = value_of(reader, id)?;
+    if visible.is_some() || Collection::for_type(id.record.record_type).is_none() {
+        return Ok(visible);
+    }
+    if is_collection(id) {
+        let expiration = reader.marker(&id.record)?.and_then(|marker| marker.expiration());
+        return Ok(expiration.map(|expires_at| Value::CollectionTtl { expires_at }));
+    }
+    let row = reader.recoverable_row(id)?;
+    Ok(row.and_then(|row| value_of_row(&row, reader.now)))
+}
+
+fn value_of_row(row: &Row, now: WallTime) -> Option<Value> {
     let expires_at = row.expires_at();
-    Ok(match &row {
+    match row {
         _ if !row.has_value() => None,
         Row::Register(row) => {
             let versions = row
@@ -74,7 +93,7 @@ pub fn value_of(reader: &LiveRowReader<'_>, id: &RowId) -> Result<Option<Value>,
             expires_at,
         }),
         Row::Object(_) | Row::Upload(_) | Row::Dropped(_) => None,
-    })
+    }
 }
 
 /// Returns whether `id` names a whole collection, whose value is its TTL.
@@ -117,7 +136,8 @@ pub fn serve(reader: &LiveRowReader<'_>, request: &LogRequest) -> Result<LogPage
             builder.page.has_gap |= read_state(store, partition)?.unlogged.through >= *timestamp;
         }
         LogRequest::Oldest => builder.page.position = builder.tail.position_before(LogIndex(0))?,
-        LogRequest::Scan(selector, from) => builder.scan(selector, from)?,
+        LogRequest::Scan(selector, from) => builder.scan(selector, from, value_of)?,
+        LogRequest::Snapshot(selector, from) => builder.scan(selector, from, reported_value)?,
     }
     Ok(builder.page)
 }
@@ -302,13 +322,14 @@ impl PageBuilder<'_> {
             record: record.clone(),
             sub_key,
         };
+        let removes_ttl = matches!(delta, Delta::Drop(_)) && resolution == Some(Resolution::Purged);
         let value = match (Effect::of(delta, meta.version()), resolution) {
             _ if commit.changes[index].is_redacted() => None,
             _ if !can_have_value(&row) => return Ok(None),
-            (Effect::Invisible, _) if is_collection(&row) => return Ok(None),
+            (Effect::Invisible, _) if is_collection(&row) && !removes_ttl => return Ok(None),
             (Effect::Invisible, None) => return Ok(None),
             (Effect::Replaces(value), None) => value,
-            (Effect::Updates, _) | (_, Some(_)) => value_of(self.reader, &row)?,
+            (Effect::Updates, _) | (_, Some(_)) => reported_value(self.reader, &row)?,
         };
         let change = Some(ChangeId {
             partition: self.state.partition,
@@ -323,7 +344,12 @@ impl PageBuilder<'_> {
         }))
     }
 
-    fn scan(&mut self, selector: &Selector, from: &[u8]) -> Result<(), RequestError> {
+    fn scan(
+        &mut self,
+        selector: &Selector,
+        from: &[u8],
+        read: impl Fn(&LiveRowReader<'_>, &RowId) -> Result<Option<Value>, RequestError>,
+    ) -> Result<(), RequestError> {
         let range = RowKey::namespace_range(self.state.partition, &selector.namespace);
         let range = KeyRange {
             from: range.from.max(from.to_vec()),
@@ -344,7 +370,7 @@ impl PageBuilder<'_> {
             .into_iter()
             .filter(|row| selector.matches(&row.record) && can_have_value(row))
         {
-            if let value @ Some(_) = value_of(self.reader, &row)? {
+            if let value @ Some(_) = read(self.reader, &row)? {
                 self.push(Event {
                     row,
                     value,

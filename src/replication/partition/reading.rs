@@ -10,7 +10,7 @@ use atoll_core::model::ids::{PartitionCount, PartitionId};
 use atoll_core::model::partitions::partition_of;
 use atoll_core::model::records::rows::{Collection, DropMarker, Row, Summary};
 use atoll_core::model::records::{RecordId, RecordType, RowId, RowSource as _};
-use atoll_core::model::request::{NameRange, Order, ScoreRange, Selection};
+use atoll_core::model::request::{NameRange, Order, ScoreCursor, ScoreRange, Selection};
 use atoll_core::model::results::{CollectionEntry, CollectionPage};
 use atoll_core::model::time::WallTime;
 use atoll_core::model::{RequestError, limits};
@@ -100,6 +100,14 @@ impl LiveRowReader<'_> {
         })
     }
 
+    /// Reads a member or field as [`Row::recoverable_at`] returns it.
+    pub(super) fn recoverable_row(&self, id: &RowId) -> Result<Option<Row>, RequestError> {
+        self.with_marker(&id.record, |marker| {
+            let stored = self.stored().row(id)?.zip(marker);
+            Ok(stored.map(|(row, marker)| row.recoverable_at(self.now, marker).into_owned()))
+        })
+    }
+
     /// Reads a page or the size of a set, map or sorted set.
     pub fn collection(
         &self,
@@ -114,9 +122,16 @@ impl LiveRowReader<'_> {
                 },
                 _ if marker.is_some_and(|marker| marker.has_expired(self.now)) => CollectionPage::default(),
                 Selection::Names(names) => self.by_name(record, names, marker)?,
+                Selection::Scores(scores) if marker.is_some_and(|marker| marker.hides_values(self.now)) => {
+                    self.by_visible_score(record, scores, marker)?
+                }
                 Selection::Scores(scores) => self.by_score(record, scores, marker)?,
             };
-            page.expires_at = marker.and_then(|marker| marker.expires_at(self.now));
+            // The TTL ends with the last member.
+            let has_members = !page.entries.is_empty() || page.size.is_some_and(|size| size > 0);
+            page.expires_at = marker
+                .filter(|_| has_members)
+                .and_then(|marker| marker.expires_at(self.now));
             Ok(page)
         })
     }
@@ -176,7 +191,7 @@ impl LiveRowReader<'_> {
             })?;
         let last = found.last().filter(|_| is_truncated);
         let next = last.map(|(position, ..)| position.to_string());
-        // After a race, part of a score can be expired or dropped. The index ranks such a member by
+        // After a race, part of a score can be expired. The index ranks such a member by
         // its stored score until that part is purged.
         found.sort_by(|(_, left, _), (_, right, _)| {
             let ascending = left.to_f64().total_cmp(&right.to_f64());
@@ -185,6 +200,58 @@ impl LiveRowReader<'_> {
         Ok(CollectionPage {
             entries: found.into_iter().map(|(.., entry)| entry).collect(),
             next,
+            ..CollectionPage::default()
+        })
+    }
+
+    /// Reads a page of a sorted set whose dropped members have not been purged. The index ranks
+    /// members by scores that can include dropped parts, so this scans all rows.
+    fn by_visible_score(
+        &self,
+        record: &RecordId,
+        scores: &ScoreRange,
+        marker: Option<&DropMarker>,
+    ) -> Result<CollectionPage, RequestError> {
+        let keys = ScoreKeys::new(self.partition, record);
+        let wanted = keys.range(scores);
+        // The page and one more member, by the index keys of their visible scores.
+        let mut ranked = BTreeMap::new();
+        let rows = RowKey::parts_range(self.partition, record, None);
+        scan(self.store, Family::Rows, &rows, |key, value| {
+            let row = values::decode_row(RecordType::SortedSet, value)?;
+            let row = row.visible_at(self.now, marker);
+            let Some(score) = row.score() else {
+                return Ok(ControlFlow::Continue(()));
+            };
+            let member = RowKey::part_of(self.partition, record, key)?;
+            let position = keys.encode(score, &member);
+            if wanted.from <= position && position < wanted.to {
+                ranked.insert(position, (score, entry_of(member, &row)));
+            }
+            if ranked.len() > scores.limit + 1 {
+                match scores.order {
+                    Order::Ascending => ranked.pop_last(),
+                    Order::Descending => ranked.pop_first(),
+                };
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        let mut found = Vec::from_iter(ranked.into_values());
+        if scores.order == Order::Descending {
+            found.reverse();
+        }
+        let is_truncated = found.len() > scores.limit;
+        found.truncate(scores.limit);
+        let next = found
+            .last()
+            .filter(|_| is_truncated)
+            .map(|(score, entry)| ScoreCursor {
+                score: *score,
+                member: entry.name.clone(),
+            });
+        Ok(CollectionPage {
+            entries: found.into_iter().map(|(_, entry)| entry).collect(),
+            next: next.map(|cursor| cursor.to_string()),
             ..CollectionPage::default()
         })
     }

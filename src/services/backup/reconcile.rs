@@ -3,7 +3,7 @@
 //! Only differences are written, so repeating an interrupted restore continues it. In a versioned
 //! bucket, versions that were written after the restore point remain as noncurrent versions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_cluster::metadata::kms_keys;
@@ -318,6 +318,7 @@ impl<'a> Reconciler<'a> {
             self.mark_or_delete(page).await?;
         }
         let mut pages = self.wanted_pages();
+        let mut collection_ttls = Vec::new();
         while let Some(page) = pages.try_next().await? {
             let bytes = page
                 .iter()
@@ -325,7 +326,14 @@ impl<'a> Reconciler<'a> {
                 .map(size_of_data)
                 .sum();
             Box::pin(self.check_kms_keys(&page)).await?;
-            self.write_all(self.without_unchanged(page).await?).await?;
+            let is_ttl = |event: &&Event| matches!(event.value, Some(Value::CollectionTtl { .. }));
+            collection_ttls.extend(page.iter().filter(is_ttl).cloned());
+            let changed = self.without_unchanged(page).await?;
+            let written: BTreeSet<RecordId> = changed.iter().map(|event| event.row.record.clone()).collect();
+            self.write_all(changed).await?;
+            self.repeat_ttls(&collection_ttls, &written).await?;
+            // Only the last collection can continue on the next page.
+            collection_ttls.drain(..collection_ttls.len().saturating_sub(1));
             self.progress.advance(bytes);
         }
         let has_versions = self
@@ -503,6 +511,25 @@ impl<'a> Reconciler<'a> {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Sets the TTLs of the `written` collections again. A member that is written to an empty or
+    /// expired collection removes the TTL.
+    async fn repeat_ttls(&self, ttls: &[Event], written: &BTreeSet<RecordId>) -> Result<(), BackupError> {
+        let writes: Vec<_> = ttls
+            .iter()
+            .filter(|ttl| written.contains(&ttl.row.record) && !self.is_erased(&ttl.row))
+            .map(|ttl| async {
+                match retry(self.progress, || self.write(ttl)).await {
+                    Ok(()) => Ok(()),
+                    failed => self.count_result(RowOutcome::Written, &ttl.row, failed),
+                }
+            })
+            .collect();
+        stream::iter(writes)
+            .buffer_unordered(WRITES_IN_FLIGHT)
+            .try_collect()
+            .await
     }
 
     async fn write_and_count(&self, event: &Event) -> Result<(), BackupError> {

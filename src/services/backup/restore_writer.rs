@@ -88,6 +88,16 @@ impl RestoreWriter<'_> {
             write.notifications = self.notifications(write).unwrap_or_default();
         }
         let record = writes[0].record();
+        let levels = writes.iter().map(|write| write.operation.required_level());
+        if let Some(level) = levels
+            .max()
+            .filter(|level| *level > self.backups.peers.levels.active())
+        {
+            return Err(BackupError::Rejected(format!(
+                "cannot write {record}, which requires feature level {level}: run `atoll upgrade \
+                 finalize`, and repeat the restore"
+            )));
+        }
         let transaction = Transaction {
             writes,
             idempotency: None,

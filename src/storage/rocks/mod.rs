@@ -24,6 +24,7 @@ mod stalls;
 pub mod test_kit;
 mod view;
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -53,6 +54,9 @@ const WAIT_FOR_CANCELLATION: bool = false;
 
 /// The last flush of the write-ahead log makes deferred writes durable.
 const SYNC_WAL_ON_CLOSE: bool = true;
+
+/// Duration after which a reverse scan has probably skipped thousands of deletion markers.
+const SLOW_REVERSE_SCAN: Duration = Duration::from_millis(2);
 
 /// Number of level-0 files in a family at which writes are slowed down. This is the RocksDB
 /// default.
@@ -401,8 +405,22 @@ impl Store for RocksStore {
         options.set_iterate_lower_bound(codec.encode_key(family, from));
         options.set_iterate_upper_bound(codec.encode_key(family, to));
         let mut iterator = db.raw_iterator_cf_opt(handle(&db, family), options);
+        let started = Instant::now();
         iterator.seek_to_last();
-        codec.visit_entries(family, iterator, Order::Descending, visit)
+        let mut lowest = from.to_vec();
+        codec.visit_entries(family, iterator, Order::Descending, &mut |key, value| {
+            let flow = visit(key, value);
+            if flow.is_break() {
+                lowest = key.to_vec();
+            }
+            flow
+        })?;
+        drop(db);
+        // Only forward scans make RocksDB flush a memtable with long runs of deletion markers.
+        if family == Family::Search && started.elapsed() > SLOW_REVERSE_SCAN {
+            self.scan(family, &lowest, to, &mut |_, _| ControlFlow::Continue(()))?;
+        }
+        Ok(())
     }
 
     fn get_each(&self, family: Family, keys: &[Vec<u8>], visit: Visit<'_>) -> Result<(), StoreError> {

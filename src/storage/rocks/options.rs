@@ -28,6 +28,9 @@ const MERGED_FLUSHES: i32 = 8;
 /// smaller limit would make the last level of a large store disproportionate.
 const BASE_LEVEL_BYTES_MIN: u64 = 64 * 1024 * 1024;
 
+/// Length of a run of deletion markers that triggers a flush or a compaction.
+const DELETION_RUN: usize = 4096;
+
 /// Block cache size per open file. An open file pins the top levels of its index and its filter,
 /// which must leave most of the cache to other blocks.
 const CACHE_BYTES_PER_FILE: u64 = 64 * 1024;
@@ -250,7 +253,12 @@ impl Resources {
         if matches!(family, Family::Names | Family::Search | Family::Chunks) {
             // Compact files with long runs of deletion markers, which listings and chunk queues would
             // have to skip. This also covers a namespace that is only a small part of the family.
-            options.add_compact_on_deletion_collector_factory(4096, 4000, 0.0);
+            options.add_compact_on_deletion_collector_factory(DELETION_RUN, 4000, 0.0);
+        }
+        if family == Family::Search {
+            // Each score change leaves a deletion marker, which reads of the top scores must skip.
+            let trigger = format!("memtable_op_scan_flush_trigger={DELETION_RUN}");
+            options = with_option_string(&mut options, trigger);
         }
         let mut table = self.table();
         if point_reads {

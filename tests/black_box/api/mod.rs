@@ -1,5 +1,6 @@
 //! The HTTP and S3 APIs: request semantics, limits and connections.
 
+mod applications;
 mod batches;
 mod bounded_counters;
 mod bulk;

@@ -1,6 +1,7 @@
 //! Tests of the native HTTP API.
 
 pub(crate) mod access;
+mod applications;
 pub(crate) mod audit;
 mod batch;
 mod canaries;

@@ -28,6 +28,40 @@ async fn key(node: &AuthServer, role: &str, statement: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reads_of_several_values_need_permission_for_each_key() {
+    let node = AuthServer::start(None).await;
+    for target in [PUT, "PUT /v1/data/shop/registers/open"] {
+        node.send(&node.login, target).await.expect(204);
+    }
+    let deny = r#"{"Effect": "Deny", "Action": "atoll:GetRecord", "Resource": "arn:atoll:::shop/secret"}"#;
+    let key = key(&node, "reader", &format!("[{EVERYTHING}, {deny}]")).await;
+    for (query, status) in [("", 200), ("values=true", 403), ("values=true&end=s", 200)] {
+        let target = format!("GET /v1/data/shop/registers?{query}");
+        assert_eq!(node.send(&key, &target).await.status, status, "{target}");
+    }
+    for (second, status) in [("open", 200), ("secret", 403)] {
+        let records = ["open", second].map(|key| json!({"type": "register", "key": key}));
+        let body = json!({"records": records}).to_string();
+        let read = node.send_body(&key, "POST /v1/data/shop/read", &[], &body).await;
+        assert_eq!(read.status, status, "{second}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_only_key_cannot_probe_a_field_with_overflows() {
+    let node = AuthServer::start(None).await;
+    let deny = r#"{"Effect": "Deny", "Action": "atoll:GetRecord", "Resource": "arn:atoll:::shop/*"}"#;
+    let key = key(&node, "writer", &format!("[{EVERYTHING}, {deny}]")).await;
+    for (amount, status) in [(1, 200), (i128::MAX - 10, 403)] {
+        let body = format!(r#"{{"increment": {{"salary": {amount}}}}}"#);
+        let response = node
+            .send_body(&key, "POST /v1/data/shop/maps/ann", &[], &body)
+            .await;
+        assert_eq!(response.status, status, "{amount}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn key_policy_is_enforced_per_record() {
     let node = AuthServer::start(None).await;
     node.send(&node.login, PUT).await.expect(204);

@@ -89,7 +89,17 @@ pub(in crate::s3) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response
     });
     let head = gateway::original(&call.head);
     let mut body = RequestBody::new(call.body.detach(), call.api.settings.body_timeout);
-    let result = placements::proxy(&call.api.engines, &remote, &caller, None, &head, &mut body).await;
+    let is_write = !head.method.is_safe();
+    let result = placements::proxy(
+        &call.api.engines,
+        &remote,
+        &caller,
+        None,
+        is_write,
+        &head,
+        &mut body,
+    )
+    .await;
     call.body.attach(body);
     result.map(Some).map_err(errors::from_body_error)
 }

@@ -40,6 +40,12 @@ impl ReadConditions {
         } else {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NOT_MODIFIED;
+            // A TTL change keeps the entity tag, so a cache needs the current expiration time.
+            if let Some(expires_at) = rendered.headers().get(&headers::ATOLL_EXPIRES_AT) {
+                response
+                    .headers_mut()
+                    .insert(&headers::ATOLL_EXPIRES_AT, expires_at.clone());
+            }
             response
         };
         if let Some(tag) = tag {

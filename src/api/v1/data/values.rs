@@ -48,6 +48,9 @@ pub(super) struct RecordValue {
     /// A register's causal context, as in the `Atoll-Context` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     context: Option<String>,
+    /// The merge handler that produced a register's value, as in the `Atoll-Merged-By` header.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    merged_by: Option<String>,
     /// The versions of a register that are in conflict. The register then has no `value`.
     #[serde(flatten)]
     siblings: Option<Siblings>,
@@ -105,13 +108,14 @@ impl RecordValue {
             siblings: Some(Siblings::from_row(row, &visible, error)),
             ..Self::default()
         };
-        let mut value = match (
-            read.merged(index).map(|merged| &merged.result),
-            visible.as_slice(),
-        ) {
+        let merged = read.merged(index).map(|merged| (&merged.handler, &merged.result));
+        let mut value = match (merged, visible.as_slice()) {
             (_, []) => Self::default(),
-            (Some(Ok(merged)), _) => Self::content(merged),
-            (Some(Err(error)), _) => conflict(Some(error.clone())),
+            (Some((handler, Ok(merged))), _) => Self {
+                merged_by: handler.to_str().ok().map(str::to_owned),
+                ..Self::content(merged)
+            },
+            (Some((_, Err(error))), _) => conflict(Some(error.clone())),
             (None, [(_, content)]) => Self::content(content),
             (None, _) => conflict(None),
         };

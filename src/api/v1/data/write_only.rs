@@ -123,11 +123,19 @@ fn check(writes: &[&WriteRequest]) -> Result<(), Problem> {
         if let Operation::AddCounter { amount } = write.operation {
             total = total.saturating_add(amount.unsigned_abs());
         }
+        if let Operation::UpdateFields(_, update) = &write.operation {
+            let amounts = update
+                .increment
+                .iter()
+                .map(|(_, amount)| amount.to_f64().abs().ceil() as u64);
+            total = amounts.fold(total, u64::saturating_add);
+        }
     }
     if total > limits::WRITE_ONLY_COUNTER_CHANGE_MAX {
         let limit = limits::WRITE_ONLY_COUNTER_CHANGE_MAX;
-        let detail =
-            format!("changing counters by more than {limit} in one request requires atoll:GetRecord");
+        let detail = format!(
+            "changing counters, fields or scores by more than {limit} in one request requires atoll:GetRecord"
+        );
         return Err(Problem::new(Code::Forbidden, detail));
     }
     Ok(())

@@ -56,7 +56,9 @@ impl ScoreKeys {
         Some(Self::new(partition, &id.record).encode(score, member.as_str()))
     }
 
-    fn encode(&self, score: Number, member: &str) -> Vec<u8> {
+    /// Returns the key of a member's entry.
+    #[must_use]
+    pub fn encode(&self, score: Number, member: &str) -> Vec<u8> {
         [&self.prefix, &encode_score(score)[..], member.as_bytes()].concat()
     }
 

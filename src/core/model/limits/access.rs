@@ -45,9 +45,9 @@ pub const POLICY_STEPS_PER_SECOND: u64 = 25_000_000;
 /// Burst allowance for a tenant's policy evaluation, expressed as time at the rate of
 /// [`POLICY_STEPS_PER_SECOND`].
 pub const POLICY_BURST_MS: u64 = 1_000;
-/// Maximum total amount by which one request may change counters if the caller has no permission to
-/// read them. With larger amounts, the caller could discover a counter's value by a binary search
-/// for the amount that causes an overflow error.
+/// Maximum total amount by which one request may change counters, fields and scores if the caller
+/// has no permission to read them. With larger amounts, the caller could discover a value by a binary
+/// search for the amount that causes an overflow error.
 pub const WRITE_ONLY_COUNTER_CHANGE_MAX: u64 = 1 << 48;
 /// Maximum length of an access key's display name. Each node holds all keys in memory and lists
 /// them in one response.

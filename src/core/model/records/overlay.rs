@@ -214,12 +214,13 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         let before = RowBefore::from_row(row.as_ref());
         let purged = match (&change.delta, &row) {
             (Delta::Purge(purge), Some(row)) if purge.removes_value_of(row) => Some(Resolution::Purged),
+            (Delta::Drop(_), Some(Row::Dropped(marker))) if marker.has_ttl() => Some(Resolution::Purged),
             _ => None,
         };
         let (after, losing_versions) =
             rows::merge(row, &change.delta, change_context).map_err(ApplyError::Mismatch)?;
         let resolution = match change.delta {
-            Delta::Purge(_) => purged,
+            Delta::Purge(_) | Delta::Drop(_) => purged,
             // Increments, renewals and TTLs leave the values of other changes in the row.
             Delta::Field(ref delta) if !delta.is_assignment() => None,
             Delta::CollectionTtl(..) => None,

@@ -61,7 +61,7 @@ pub enum Resolution {
     Lost,
     /// The change and a concurrent change both remain in effect.
     Merged,
-    /// A purge removed a value that had expired, or was dropped or erased.
+    /// A purge removed a value that had expired, or was dropped or erased, or a drop removed a TTL.
     Purged,
 }
 

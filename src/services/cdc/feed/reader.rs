@@ -11,6 +11,7 @@ use std::time::Duration;
 use atoll_cluster::state::Watch;
 use atoll_core::format::{LogFilter, LogPage, LogRequest};
 use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::cluster::placement::PlacementId;
 use atoll_core::model::ids::{PartitionId, ReplicaId};
 use atoll_core::model::services::{Cursor, Event, Selector, position_bytes};
@@ -261,12 +262,13 @@ impl Feed {
         self.check_namespace()?;
         let log = &self.log;
         if let Some(partition) = self.cursor.snapshot_from {
-            let page = self
-                .request(
-                    partition,
-                    LogRequest::Scan(self.selector.clone(), self.scan_key.clone()),
-                )
-                .await?;
+            let scan = if log.active_level() >= FeatureLevel::V3 {
+                LogRequest::Snapshot
+            } else {
+                LogRequest::Scan
+            };
+            let request = scan(self.selector.clone(), self.scan_key.clone());
+            let page = self.request(partition, request).await?;
             if page.next_key.is_none() {
                 self.cursor.snapshot_from = log.partitions.ids().find(|next| *next > partition);
             }

@@ -213,7 +213,7 @@ impl Preparation {
         match &request.operation {
             Operation::UpdateSet { add, remove } => {
                 if !add.is_empty() {
-                    self.restart_if_expired(workspace, &request.record(), Collection::Set)?;
+                    self.restart_if_ended(workspace, &request.record(), Collection::Set)?;
                 }
                 let removals = remove
                     .iter()

@@ -3,10 +3,12 @@
 //! A TTL change cannot carry the members of a collection. No member is therefore destroyed until
 //! every region has observed the expiration, after which no extension can arrive:
 //!
-//! - The purge worker *seals* an expired TTL. Once the seal is causally stable, the worker drops the
-//!   collection, unless an extension has replaced the TTL.
 //! - A write to an expired collection *restarts* it, which hides the earlier members. A concurrent
-//!   extension cancels the restart. A restart that becomes stable without one acts as a drop.
+//!   extension beyond the time of the write cancels the restart. A restart that becomes stable
+//!   without one acts as a drop.
+//! - The purge worker *seals* an expired TTL. Once the seal is causally stable, the worker drops the
+//!   collection, unless an extension has replaced the TTL. A seal also hides the members that it has
+//!   observed, because a restart in another region may have missed them.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,23 +23,30 @@ use crate::model::time::WallTime;
 pub enum TtlDelta {
     /// Replaces the observed TTLs.
     Set {
-        /// Time since which the collection has had a TTL without expiring.
+        /// Time of the last known restart, which identifies the collection that the TTL is for.
         since: WallTime,
         /// `None` removes the TTL.
         expires_at: Option<WallTime>,
     },
     /// Hides the observed members, and removes the observed TTLs.
     Restart {
-        expired_at: WallTime,
+        gap: Gap,
         /// Earlier restarts that are no longer needed.
         replaces: Vec<Dot>,
     },
-    /// Marks the observed TTLs as expired, regardless of the reader's clock.
-    Seal,
+    /// Hides the observed members, and marks the observed TTLs as expired on every clock.
+    Seal(Gap),
     /// Makes these restarts final.
     Confirm(Vec<Dot>),
     /// Removes these TTLs and canceled restarts.
     Purge(Vec<Dot>),
+}
+
+/// The period from the expiration of a collection until a restart or a seal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    from: WallTime,
+    until: WallTime,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +58,24 @@ struct Ttl {
     sealed_by: Option<Dot>,
 }
 
+impl Ttl {
+    /// Returns whether the TTL belongs to the collection that existed before `gap`.
+    fn precedes(&self, gap: Gap) -> bool {
+        self.since < gap.from
+    }
+
+    fn outlasts(&self, gap: Gap) -> bool {
+        !has_expired(self.expires_at, gap.until)
+    }
+}
+
+/// A restart or a seal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Restart {
     dot: Dot,
     deps: VersionVector,
-    expired_at: WallTime,
+    gap: Gap,
+    is_seal: bool,
     /// Whether no extension can cancel the restart.
     is_final: bool,
 }
@@ -78,21 +100,31 @@ impl CollectionTtl {
         self.ttls.is_empty() && self.restarts.is_empty()
     }
 
+    /// Returns whether `ttl` had ended when a concurrent write started a new collection.
+    fn is_obsolete(&self, ttl: &Ttl) -> bool {
+        let mut restarts = self.restarts.iter().filter(|restart| !restart.is_seal);
+        restarts.any(|restart| ttl.precedes(restart.gap) && !ttl.outlasts(restart.gap))
+    }
+
+    fn current_ttls(&self) -> impl Iterator<Item = &Ttl> {
+        self.ttls.iter().filter(|ttl| !self.is_obsolete(ttl))
+    }
+
     /// Returns the time at which the collection expires, or `None` if it has no TTL.
     pub(super) fn expires_at(&self) -> Option<WallTime> {
-        latest_expiration(self.ttls.iter().map(|ttl| ttl.expires_at))
+        latest_expiration(self.current_ttls().map(|ttl| ttl.expires_at))
     }
 
     pub(super) fn has_expired(&self, now: WallTime) -> bool {
         let has_ended = |ttl: &Ttl| ttl.sealed_by.is_some() || has_expired(ttl.expires_at, now);
-        !self.ttls.is_empty() && self.ttls.iter().all(has_ended)
+        self.current_ttls().next().is_some() && self.current_ttls().all(has_ended)
     }
 
-    /// Returns whether a TTL from before the expiration exists. The restart would have removed that
-    /// TTL unless the two were concurrent.
+    /// Returns whether a concurrent extension has kept the collection alive throughout the gap.
     fn is_canceled(&self, restart: &Restart) -> bool {
         inject_bug!(RestartIgnoresExtension, return false);
-        !restart.is_final && self.ttls.iter().any(|ttl| ttl.since < restart.expired_at)
+        let spans_gap = |ttl: &Ttl| ttl.precedes(restart.gap) && ttl.outlasts(restart.gap);
+        !restart.is_final && self.current_ttls().any(spans_gap)
     }
 
     /// Returns the causal contexts of the restarts that hide members.
@@ -116,24 +148,46 @@ impl CollectionTtl {
     }
 
     /// Returns the delta that sets or removes the TTL of a collection that has not expired.
-    pub(super) fn set(&self, expires_at: Option<WallTime>, now: WallTime) -> TtlDelta {
-        // A slow clock must not make a first TTL cancel an observed restart.
-        let restarts = self.restarts.iter().map(|restart| restart.expired_at);
-        let first = restarts.fold(now, WallTime::max);
-        let since = self.ttls.iter().map(|ttl| ttl.since).min().unwrap_or(first);
+    pub(super) fn set(&self, expires_at: Option<WallTime>) -> TtlDelta {
+        let restarted_at = self.restarts.iter().map(|restart| restart.gap.until).max();
+        let inherited = self.current_ttls().map(|ttl| ttl.since).min();
+        let since = inherited.or(restarted_at).unwrap_or_default();
         TtlDelta::Set { since, expires_at }
     }
 
-    /// Returns the delta that must precede a write, or `None` if the collection has not expired.
+    /// Returns the period since the collection expired. A collection that has lost its last member
+    /// before the expiration ends at `now`. Returns `None` if there is no TTL.
+    fn gap(&self, now: WallTime) -> Option<Gap> {
+        let expires_at = self.expires_at()?;
+        let from = if self.has_expired(now) { expires_at } else { now };
+        let until = now.max(from);
+        Some(Gap { from, until })
+    }
+
+    /// Returns the delta that ends the collection and its TTL, or `None` if there is no TTL.
     pub(super) fn restart(&self, now: WallTime) -> Option<TtlDelta> {
-        let expired_at = self.expires_at().filter(|_| self.has_expired(now))?;
-        // The row must not grow while a region is unreachable. The latest earlier restart stays,
-        // because it applies if this restart is canceled.
-        let mut earlier: Vec<&Restart> = self.pending_restarts().collect();
-        earlier.sort_by_key(|restart| restart.expired_at);
-        earlier.pop();
-        let replaces = earlier.iter().map(|restart| restart.dot).collect();
-        Some(TtlDelta::Restart { expired_at, replaces })
+        let gap = self.gap(now)?;
+        // The row must not grow while a region is unreachable. The latest restart from an earlier
+        // expiration stays, because it applies if this restart is canceled.
+        let earlier = self
+            .pending_restarts()
+            .filter(|restart| restart.gap.from < gap.from);
+        let kept = earlier
+            .max_by_key(|restart| restart.gap.from)
+            .map(|restart| restart.dot);
+        let pending = self.pending_restarts().map(|restart| restart.dot);
+        let replaces = pending.filter(|dot| Some(*dot) != kept).collect();
+        Some(TtlDelta::Restart { gap, replaces })
+    }
+
+    fn hide_observed(&mut self, change: &ChangeMeta<'_>, gap: Gap, is_seal: bool) {
+        self.restarts.push(Restart {
+            dot: change.dot,
+            deps: change.deps.clone(),
+            gap,
+            is_seal,
+            is_final: false,
+        });
     }
 
     pub(super) fn merge(&mut self, delta: &TtlDelta, change: &ChangeMeta<'_>) {
@@ -148,17 +202,13 @@ impl CollectionTtl {
                     sealed_by: None,
                 });
             }
-            TtlDelta::Restart { expired_at, replaces } => {
+            TtlDelta::Restart { gap, replaces } => {
                 self.ttls.retain(|ttl| !change.has_seen(&ttl.dot));
                 self.remove(|dot| replaces.contains(dot) && change.has_seen(dot));
-                self.restarts.push(Restart {
-                    dot,
-                    deps: change.deps.clone(),
-                    expired_at: *expired_at,
-                    is_final: false,
-                });
+                self.hide_observed(change, *gap, false);
             }
-            TtlDelta::Seal => {
+            TtlDelta::Seal(gap) => {
+                self.hide_observed(change, *gap, true);
                 for ttl in self.ttls.iter_mut().filter(|ttl| change.has_seen(&ttl.dot)) {
                     ttl.sealed_by = ttl.sealed_by.max(Some(dot));
                 }
@@ -218,7 +268,7 @@ impl CollectionTtl {
 
     /// Returns the seal of each TTL, or `None` if any TTL is not sealed.
     fn seals(&self) -> Option<Vec<Dot>> {
-        self.ttls.iter().map(|ttl| ttl.sealed_by).collect()
+        self.current_ttls().map(|ttl| ttl.sealed_by).collect()
     }
 
     /// Returns the dots of the changes that removed the TTL.
@@ -228,9 +278,21 @@ impl CollectionTtl {
     }
 
     pub(super) fn plan_purge(&self, now: WallTime, stable: &VersionVector) -> Option<TtlPurge> {
+        let has_expired = self.has_expired(now);
+        let seals = self.seals().filter(|_| has_expired);
+        if seals
+            .as_ref()
+            .is_some_and(|seals| seals.iter().all(|seal| stable.covers(seal)))
+        {
+            return Some(TtlPurge::Drop);
+        }
         // Every change that is concurrent with a stable removal of the TTL has arrived.
         let is_permanent = self.ttl_removals().any(|dot| stable.covers(&dot));
-        let mut obsolete: Vec<Dot> = self.ttl_dots().filter(|_| is_permanent).collect();
+        let removable = self
+            .ttls
+            .iter()
+            .filter(|ttl| is_permanent || self.is_obsolete(ttl));
+        let mut obsolete: Vec<Dot> = removable.map(|ttl| ttl.dot).collect();
         let mut confirmed = Vec::new();
         for restart in self.pending_restarts() {
             let is_stable = stable.covers(&restart.dot);
@@ -246,15 +308,7 @@ impl CollectionTtl {
         if !confirmed.is_empty() {
             return Some(TtlPurge::Change(TtlDelta::Confirm(confirmed)));
         }
-        if !self.has_expired(now) {
-            return None;
-        }
-        match self.seals() {
-            None => Some(TtlPurge::Change(TtlDelta::Seal)),
-            Some(seals) => seals
-                .iter()
-                .all(|seal| stable.covers(seal))
-                .then_some(TtlPurge::Drop),
-        }
+        let gap = self.gap(now).filter(|_| has_expired && seals.is_none())?;
+        Some(TtlPurge::Change(TtlDelta::Seal(gap)))
     }
 }

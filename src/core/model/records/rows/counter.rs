@@ -161,7 +161,7 @@ impl CounterRow {
     /// exclude expired additions.
     #[must_use]
     pub fn value(&self) -> i128 {
-        let held = self.ttls.held().into_values().map(|held| held.value);
+        let held = self.ttls.held().into_iter().map(|held| held.value);
         let added = self.live().map(Contribution::value);
         added.chain(held).fold(0, i128::saturating_add)
     }
@@ -219,8 +219,9 @@ impl CounterRow {
                 hasher.update(&number.to_le_bytes());
             }
         }
-        for HeldValue { first, totals, value } in self.ttls.held().into_values() {
-            hasher.update(format!("{first}:{}:{}:{value};", totals.0, totals.1).as_bytes());
+        for held in self.ttls.held() {
+            let (increments, decrements) = held.totals;
+            hasher.update(format!("{}:{increments}:{decrements}:{};", held.last, held.value).as_bytes());
         }
         Some(hasher.finalize().to_hex()[..TAG_DIGITS].to_owned())
     }
@@ -316,7 +317,7 @@ impl CounterRow {
                 expiration: addition.expiration,
             }));
         }
-        let held = visible.ttls.held().into_values().collect();
+        let held = visible.ttls.held();
         Ok(Some(Delta::Counter(Box::new(CounterDelta {
             ttl: sets_ttl.then_some(CounterTtl { expires_at, held }),
             addition: Some(addition),
@@ -355,15 +356,18 @@ impl CounterRow {
         let visible = self.visible_at(now);
         let mut held = visible.ttls.held();
         for live in visible.live() {
-            let earlier = held.get(&live.first.replica).map_or(0, |earlier| earlier.value);
-            let value = HeldValue {
-                first: live.first,
+            let position = held
+                .iter()
+                .position(|held| held.last.replica == live.first.replica);
+            let earlier = position.map(|position| held.remove(position));
+            held.push(HeldValue {
+                since: earlier.map_or(live.first, |held| held.since),
+                last: live.first,
                 totals: live.totals,
-                value: earlier.saturating_add(live.value()),
-            };
-            held.insert(live.first.replica, value);
+                includes_fold: live.folded.is_some() || earlier.is_some_and(|held| held.includes_fold),
+                value: live.value().saturating_add(earlier.map_or(0, |held| held.value)),
+            });
         }
-        let held = held.into_values().collect();
         let delta = CounterDelta {
             ttl: Some(CounterTtl { expires_at, held }),
             ..CounterDelta::reset(self.floors_for_reset())

@@ -14,6 +14,17 @@ struct Counter {
 /// A delta, its dot, and the changes that it has observed.
 type Change = (Delta, Dot, VersionVector);
 
+/// Returns an addition in the format of feature level 2.
+fn addition(row: &CounterRow, origin: ReplicaId, amount: i64, expires_at: Option<WallTime>) -> Delta {
+    let delta = row.add(
+        origin,
+        amount,
+        expires_at,
+        (WallTime::default(), FeatureLevel::OLDEST),
+    );
+    delta.unwrap().unwrap()
+}
+
 impl Counter {
     fn change(&self, region: &str, delta: Delta) -> Change {
         let next = dot(region, self.applied.get(&replica(region)) + 1);
@@ -33,7 +44,7 @@ impl Counter {
     }
 
     fn add(&mut self, region: &str, amount: i64) {
-        let delta = self.row.addition(replica(region), amount, None).unwrap();
+        let delta = addition(&self.row, replica(region), amount, None);
         self.apply(&self.change(region, delta));
     }
 
@@ -114,7 +125,7 @@ fn extremes_are_exact_and_overflow_is_rejected() {
 fn addition_by(counter: &Counter, incarnation: u32, amount: i64, expires_at: Option<WallTime>) -> Change {
     let mut replica = replica("a");
     replica.incarnation.0 = incarnation;
-    let delta = counter.row.addition(replica, amount, expires_at).unwrap();
+    let delta = addition(&counter.row, replica, amount, expires_at);
     let seq = counter.applied.get(&replica) + 1;
     (delta, Dot { replica, seq }, counter.applied.clone())
 }
@@ -138,6 +149,31 @@ fn folding_bounds_the_contributions_and_keeps_the_value() {
             i128::from(i64::MIN) * i128::from(incarnation)
         );
     }
+}
+
+#[test]
+fn ttl_changes_on_both_sides_of_a_fold_count_each_addition_once() {
+    let mut before = Counter::default();
+    for incarnation in 1..=4 {
+        before.apply(&addition_by(&before, incarnation, 10, None));
+    }
+    let renewal = |counter: &Counter, region| {
+        let delta = counter
+            .row
+            .renew(WallTime::default(), Some(WallTime::from_millis(9)));
+        counter.change(region, delta.unwrap())
+    };
+    let mut after = before.clone();
+    let fold = fold_by(&before, 5).unwrap();
+    after.apply(&fold);
+    let early = renewal(&before, "b");
+    let late = renewal(&after, "c");
+    for change in [&early, &fold, &late] {
+        before.apply(change);
+    }
+    after.apply(&late);
+    after.apply(&early);
+    assert_eq!([before.row.value(), after.row.value()], [40; 2]);
 }
 
 #[test]

@@ -3,24 +3,44 @@
 //! A TTL change resets the additions that it has observed, and holds their value itself. The value
 //! therefore survives if another region concurrently expires and purges those additions.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::{Dot, VersionVector};
-use crate::model::ids::ReplicaId;
 use crate::model::records::change::{ChangeMeta, DOT_BYTES, Replaces, has_expired};
 use crate::model::records::rows::JoinedVectors;
 use crate::model::records::rows::counter::{CounterExpiration, ReplicaTotals, Totals};
 use crate::model::time::WallTime;
 
-/// The value of a replica's additions, up to and including `totals` of the contribution `first`.
-/// Of two values of one replica, the greater in this order includes the other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The value of consecutive contributions of one replica, from the contribution `since` up to and
+/// including `totals` of the contribution `last`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeldValue {
-    pub(super) first: Dot,
+    pub(super) since: Dot,
+    pub(super) last: Dot,
     pub(super) totals: Totals,
+    /// Whether the value includes earlier incarnations that were folded into the replica.
+    pub(super) includes_fold: bool,
     pub(super) value: i128,
+}
+
+impl HeldValue {
+    /// Returns a key by which a value sorts after the values that it includes.
+    fn extent(&self) -> impl Ord + use<> {
+        (
+            self.last,
+            self.totals,
+            Reverse(self.since),
+            self.includes_fold,
+            self.value,
+        )
+    }
+
+    /// Returns whether this value may share additions with `earlier`, which has a lower extent.
+    fn overlaps(&self, earlier: &Self) -> bool {
+        self.last.replica == earlier.last.replica && self.since <= earlier.last
+    }
 }
 
 /// A counter's expiration time, and the values that expire at that time.
@@ -100,20 +120,34 @@ impl CounterTtls {
         self.0.iter().filter_map(|(dot, ttl)| Some((*dot, ttl.as_ref()?)))
     }
 
-    /// Returns the most recent held value of each replica.
-    pub(super) fn held(&self) -> BTreeMap<ReplicaId, HeldValue> {
-        let mut latest = BTreeMap::new();
-        for held in self.live().flat_map(|(_, ttl)| &ttl.held) {
-            let entry = latest.entry(held.first.replica).or_insert(*held);
-            *entry = (*entry).max(*held);
+    /// Returns the held values that count no addition twice, from the latest to the earliest.
+    pub(super) fn held(&self) -> Vec<HeldValue> {
+        let mut candidates = Vec::new();
+        for (dot, ttl) in self.live() {
+            candidates.extend(ttl.held.iter().map(|held| (dot, *held)));
         }
-        latest
+        candidates.sort_by_key(|(_, held)| Reverse(held.extent()));
+        let mut chosen: Vec<(Dot, HeldValue)> = Vec::new();
+        for (dot, held) in candidates {
+            let is_counted = chosen.iter().any(|(later_dot, later)| {
+                // A TTL from before a fold holds the folded values separately.
+                let same_region = later.last.replica.region == held.last.replica.region;
+                let is_folded = later.includes_fold && same_region && *later_dot != dot;
+                later.overlaps(&held) || is_folded
+            });
+            if !is_counted {
+                chosen.push((dot, held));
+            }
+        }
+        chosen.into_iter().map(|(_, held)| held).collect()
     }
 
-    /// Returns whether a TTL holds a value that `cutoff` covers.
+    /// Returns whether a TTL holds a value that was added or renewed within `cutoff`.
     pub(super) fn holds_value_within(&self, cutoff: &VersionVector) -> bool {
-        let mut held = self.live().flat_map(|(_, ttl)| &ttl.held);
-        held.any(|held| cutoff.covers(&held.first))
+        self.live().any(|(dot, ttl)| {
+            let mut held = ttl.held.iter();
+            held.any(|held| cutoff.covers(&held.since) || cutoff.covers(&dot))
+        })
     }
 
     /// Returns the dot and expiration time of each TTL that is not a tombstone.

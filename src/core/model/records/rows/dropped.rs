@@ -85,7 +85,13 @@ impl DropMarker {
     /// Returns the time at which the collection expires, or `None` if it has no TTL or has expired.
     #[must_use]
     pub fn expires_at(&self, now: WallTime) -> Option<WallTime> {
-        self.ttl.expires_at().filter(|_| !self.has_expired(now))
+        self.expiration().filter(|_| !self.has_expired(now))
+    }
+
+    /// Returns the time at which the collection expires or has expired, or `None` if it has no TTL.
+    #[must_use]
+    pub fn expiration(&self) -> Option<WallTime> {
+        self.ttl.expires_at()
     }
 
     /// Returns whether the TTL of the whole collection has ended, which hides all values.
@@ -134,11 +140,11 @@ impl DropMarker {
     }
 
     /// Returns the delta that sets or removes the TTL of a collection that has not expired.
-    pub(crate) fn set_ttl(&self, expires_at: Option<WallTime>, now: WallTime) -> Delta {
-        self.ttl_delta(self.ttl.set(expires_at, now))
+    pub(crate) fn set_ttl(&self, expires_at: Option<WallTime>) -> Delta {
+        self.ttl_delta(self.ttl.set(expires_at))
     }
 
-    /// Returns the delta that must precede a write, or `None` if the collection has not expired.
+    /// Returns the delta that precedes a write to an expired or empty collection, if it has a TTL.
     pub(crate) fn restart(&self, now: WallTime) -> Option<Delta> {
         self.ttl.restart(now).map(|restart| self.ttl_delta(restart))
     }
@@ -155,10 +161,11 @@ impl DropMarker {
 
     /// Returns the operation that removes the TTL together with the members, if there is a TTL.
     pub(crate) fn drop_with_ttl(&self) -> Option<Operation> {
-        self.ttl
-            .ttl_dots()
-            .next()
-            .map(|_| Operation::Drop(self.collection))
+        self.has_ttl().then_some(Operation::Drop(self.collection))
+    }
+
+    pub(crate) fn has_ttl(&self) -> bool {
+        self.ttl.ttl_dots().next().is_some()
     }
 
     pub(super) fn purge_triggers(&self) -> Vec<PurgeTrigger> {

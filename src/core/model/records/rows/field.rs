@@ -233,13 +233,14 @@ impl<V: FieldValue> FieldRow<V> {
         expires_at: Option<WallTime>,
     ) -> Option<LosingVersion> {
         self.remove(change);
-        self.insert(FieldVersion {
+        let incoming = FieldVersion {
             dot: change.dot,
             hlc: change.hlc,
             value: value.clone(),
             expires_at,
             original: None,
-        })
+        };
+        self.insert(incoming, change)
     }
 
     fn merge_field_delta(
@@ -253,20 +254,21 @@ impl<V: FieldValue> FieldRow<V> {
         self.increments.remove_sums(is_replaced);
         self.increments.merge(&delta.increments, change, delta.expires_at);
         let (original, hlc) = delta.original.unzip();
-        let lost = self.insert(FieldVersion {
+        let incoming = FieldVersion {
             dot: change.dot,
             hlc: hlc.unwrap_or(change.hlc),
             value: value?.clone(),
             expires_at: delta.expires_at,
             original,
-        });
+        };
+        let lost = self.insert(incoming, change);
         // Any conflict of a renewed value was reported when the value first arrived.
         lost.filter(|_| original.is_none())
     }
 
     /// Adds a value that is concurrent with all stored values, and returns the value that became
     /// hidden.
-    fn insert(&mut self, incoming: FieldVersion<V>) -> Option<LosingVersion> {
+    fn insert(&mut self, incoming: FieldVersion<V>, change: &ChangeMeta<'_>) -> Option<LosingVersion> {
         let incoming_dot = incoming.dot;
         let previously_visible = self.versions.last().map(|version| version.dot);
         let position = self
@@ -281,7 +283,9 @@ impl<V: FieldValue> FieldRow<V> {
             Some(_) => incoming_dot,
         };
         let hidden = self.versions.iter().find(|version| version.dot == hidden_dot)?;
-        (hidden.value != winner.value).then(|| LosingVersion {
+        // Overwriting a value is no conflict, even if another region has renewed the value.
+        let is_overwritten = hidden.original.is_some_and(|original| change.has_seen(&original));
+        (hidden.value != winner.value && !is_overwritten).then(|| LosingVersion {
             winner: winner.version(),
             version: hidden.version(),
             value: Some(hidden.value.to_lost_value()),

@@ -123,14 +123,15 @@ impl FieldWriter<'_> {
     /// Returns the delta by which the change `dot` adds `amount` to `visible`, the visible part of
     /// the row. `expires_at` applies only if the field does not exist.
     ///
-    /// The delta also sweeps the hidden part of the row, so that the score index ranks the member
-    /// by its visible score.
+    /// The delta also sweeps what is not in [`recoverable`](super::Row::recoverable_at), so that the
+    /// score index ranks the member by its visible score.
     ///
     /// # Errors
     /// Fails if the field is not a number, or if the result is out of range.
     pub(crate) fn increment(
         &self,
         visible: &FieldRow,
+        recoverable: &FieldRow,
         is_dropped: impl Fn(&Dot) -> bool,
         (dot, amount): (Dot, Number),
         expires_at: Option<WallTime>,
@@ -142,10 +143,12 @@ impl FieldWriter<'_> {
                 Number::parse(current).ok_or_else(|| WriteRejection::NotANumber(self.part.clone()))?;
             number.checked_add(amount).ok_or_else(out_of_range)?;
         }
-        let runs = visible.increments.runs_after_adding(dot, amount);
-        let visible_dots = visible.dots();
+        let runs = recoverable
+            .increments
+            .runs_after_adding(&visible.increments, dot, amount);
+        let kept = recoverable.dots();
         let mut hidden = self.stored.dots();
-        hidden.retain(|dot| !visible_dots.contains(dot));
+        hidden.retain(|dot| !kept.contains(dot));
         let mut delta = self.sweep(hidden, is_dropped);
         delta.increments.sums = vec![(dot.replica, runs.ok_or_else(out_of_range)?)];
         delta.expires_at = current.map_or(expires_at, |_| visible.expires_at());

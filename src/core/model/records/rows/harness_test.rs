@@ -10,14 +10,16 @@ use std::ops::Bound;
 use crate::format::codec::DecodeError;
 use crate::format::keys::RowKey;
 use crate::format::values;
-use crate::model::causality::{Dot, VersionVector};
+use crate::model::causality::{Dot, Stability, VersionVector};
+use crate::model::cluster::FeatureLevel;
 use crate::model::ids::{PartitionId, RegionId, ReplicaId, SubKey};
 use crate::model::partitions::partition::PartitionState;
 use crate::model::partitions::{DigestTree, DigestUpdate, RowHasher};
 use crate::model::records::change::{Change, Commit, Delta, EncodedCommit};
 use crate::model::records::overlay::{Overlay, OverlayEntry, Preparation, RowConflict, RowSource, Workspace};
 use crate::model::records::record::{RecordId, RowId, Version};
-use crate::model::records::rows::{JoinedVectors, Row, Summary};
+use crate::model::records::rows::actions_test::record;
+use crate::model::records::rows::{Collection, DropMarker, JoinedVectors, Row, Summary};
 use crate::model::replication::{Dequeued, Inbox};
 use crate::model::request::{Applied, WriteRejection, WriteRequest};
 use crate::model::time::{HybridClock, Tick, WallTime};
@@ -67,6 +69,8 @@ pub(super) struct Replica {
     pub(super) digest: DigestTree,
     /// Applied commits, as indexes into [`World::commits`].
     pub(super) applied: BTreeSet<usize>,
+    /// The feature level at which writes are prepared.
+    pub(super) level: FeatureLevel,
     inbox: Inbox,
     clock: HybridClock,
     skew_ms: u64,
@@ -82,6 +86,7 @@ impl Replica {
             state: PartitionState::new(PARTITION),
             digest: DigestTree::default(),
             applied: BTreeSet::new(),
+            level: FeatureLevel::OLDEST,
             inbox: Inbox::default(),
             clock: HybridClock::default(),
             skew_ms,
@@ -182,11 +187,11 @@ impl Replica {
     fn prepare(&mut self, requests: &[WriteRequest], now_ms: u64) -> (Vec<WriteOutcome>, Option<Commit>) {
         let count: usize = requests
             .iter()
-            .map(|request| request.operation.changes_max())
+            .map(|request| request.operation.changes_max() + 1)
             .sum();
         let wall = self.wall(now_ms);
         let hlc = self.clock.reserve(wall, count.max(1) as u64);
-        let mut preparation = Preparation::begin(self.id, &self.state.vector, hlc, wall);
+        let mut preparation = Preparation::begin(self.id, &self.state.vector, hlc, wall).at_level(self.level);
         let mut workspace = Workspace::new(&self.tables);
         let outcomes = requests
             .iter()
@@ -326,6 +331,21 @@ impl World {
         deliver(&mut self.replicas[target], &self.commits, commit, self.now_ms)
     }
 
+    /// Delivers the commits that `source` has applied to `target`.
+    pub(super) fn sync(&mut self, source: usize, target: usize) {
+        for commit in self.replicas[source].applied.clone() {
+            self.deliver(target, commit);
+        }
+    }
+
+    /// Checks that a resync of `target` from `source` yields the same rows as applying the commits.
+    pub(super) fn assert_join_equals_replay(&self, target: usize, source: usize) {
+        let mut joined = self.replicas[target].fork();
+        joined.join(&self.replicas[source]);
+        let commits: Vec<usize> = joined.applied.iter().copied().collect();
+        assert_eq!(joined.tables, self.observer(&commits).tables);
+    }
+
     /// Delivers every commit to every replica.
     pub(super) fn settle(&mut self) {
         for target in 0..self.replicas.len() {
@@ -409,6 +429,59 @@ fn deliver(replica: &mut Replica, commits: &[Commit], commit: usize, now_ms: u64
         applied.push(position);
     }
     applied
+}
+
+/// Sweeps at most `rows_max` rows of a dropped collection, and removes its marker if that suffices.
+pub(super) fn sweep(world: &mut World, replica: usize, collection: Collection, rows_max: usize) {
+    let local = &world.replicas[replica];
+    let id = record(collection.record_type(), 0).row();
+    let Some(marker) = DropMarker::from_row(local.row(&id)) else {
+        return;
+    };
+    let parts = local
+        .tables
+        .rows
+        .keys()
+        .filter(|part| part.record == id.record && **part != id);
+    let purges = parts.filter_map(|part| marker.sweep(part.clone(), &local.row(part).unwrap()));
+    let writes: Vec<_> = purges
+        .chain([marker.finish_sweep(id.clone())])
+        .take(rows_max)
+        .collect();
+    world.write(replica, &writes);
+}
+
+/// Purges everything that is due on one replica, given what the other replicas have applied.
+pub(super) fn purge(world: &mut World, replica: usize) {
+    let others = world
+        .replicas
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| *index != replica);
+    let reports = others.map(|(_, other)| (other.id.region, Some(other.state.vector.clone())));
+    let stable = Stability::default().observe(&world.replicas[replica].state.vector, reports.collect());
+    world.purge(replica, &stable.vector);
+}
+
+pub(super) fn visible(replica: &Replica, id: &RowId, now_ms: u64) -> Row {
+    let marker = DropMarker::from_row(replica.row(&id.record.clone().row()));
+    let row = replica
+        .row(id)
+        .unwrap_or_else(|| Row::empty(id.record.record_type));
+    row.visible_at(WallTime::from_millis(now_ms), marker.as_ref())
+        .into_owned()
+}
+
+pub(super) fn assert_summaries_match_rows(replica: &Replica) {
+    let mut rebuilt = BTreeMap::new();
+    for id in replica.tables.rows.keys() {
+        let summary = Summary::with_row(rebuilt.remove(&id.record), id, &replica.row(id).unwrap());
+        rebuilt.extend(summary.map(|summary| (id.record.clone(), summary)));
+    }
+    let encoded = rebuilt
+        .into_iter()
+        .map(|(id, summary)| (id, values::encode_summary(&summary)));
+    assert_eq!(replica.tables.summaries, encoded.collect::<BTreeMap<_, _>>());
 }
 
 pub(super) fn replica_id(region: &str) -> ReplicaId {

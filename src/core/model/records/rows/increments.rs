@@ -19,9 +19,13 @@ use crate::model::records::change::ChangeMeta;
 use crate::model::records::rows::{JoinedVectors, Number};
 use crate::model::time::WallTime;
 
-/// Maximum number of checkpoints in a run. A drop of a whole map or sorted set names no totals, so
+/// Maximum number of checkpoints inside a run. A drop of a whole map or sorted set names no totals, so
 /// it is exact only if a checkpoint precedes the increments that were concurrent with it.
-const CHECKPOINTS_MAX: usize = 10;
+const CHECKPOINTS_MAX: usize = 8;
+
+/// Maximum number of runs that a replica keeps from before restarts of the collection. A limit is
+/// needed because no restart becomes final while a region is unreachable.
+const HIDDEN_RUNS_MAX: usize = 2;
 
 /// Estimated encoded size of a checkpoint or a floor.
 const CHECKPOINT_BYTES: usize = 32;
@@ -55,7 +59,7 @@ impl Run {
 
     fn push(&mut self, end: Checkpoint) {
         self.recent.push(std::mem::replace(&mut self.end, end));
-        if self.recent.len() + 2 > CHECKPOINTS_MAX {
+        if self.recent.len() > CHECKPOINTS_MAX {
             self.recent.remove(0);
         }
     }
@@ -182,24 +186,30 @@ impl Increments {
     }
 
     /// Returns the runs of the replica of `dot` after that change adds `amount`, or `None` if the
-    /// replica's total would be out of range.
-    pub(super) fn runs_after_adding(&self, dot: Dot, amount: Number) -> Option<Vec<Run>> {
-        let mut runs = self.shares.get(&dot.replica).map(Share::runs).unwrap_or_default();
+    /// replica's total would be out of range. Only a completely visible run is continued.
+    pub(super) fn runs_after_adding(&self, visible: &Self, dot: Dot, amount: Number) -> Option<Vec<Run>> {
+        let own_runs = |of: &Self| of.shares.get(&dot.replica).map(Share::runs).unwrap_or_default();
+        let mut runs = own_runs(self);
         let seq = dot.seq;
-        if let Some(last) = runs.last_mut() {
+        let visible_runs = own_runs(visible);
+        let is_visible = visible_runs.last() == runs.last();
+        if let Some(last) = runs.last_mut().filter(|_| is_visible) {
             let total = last.end.total.checked_add(amount)?;
             last.push(Checkpoint { seq, total });
             return Some(runs);
         }
+        let hidden_count = runs.len().saturating_sub(visible_runs.len());
+        runs.drain(..hidden_count.saturating_sub(HIDDEN_RUNS_MAX));
         let start = Checkpoint {
             seq: seq - 1,
             total: Number::ZERO,
         };
-        Some(vec![Run {
+        runs.push(Run {
             start,
             recent: Vec::new(),
             end: Checkpoint { seq, total: amount },
-        }])
+        });
+        Some(runs)
     }
 
     /// Returns the floors that cancel the increments whose dots satisfy `is_canceled`.

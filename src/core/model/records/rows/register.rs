@@ -80,8 +80,8 @@ impl RegisterVersion {
         self.original.unwrap_or(self.dot)
     }
 
-    /// Returns whether this is a renewal of a value that `write` was meant to replace, or is itself
-    /// the late renewal. The loss of such a version is no conflict.
+    /// Returns whether this is a renewal whose original `write` has observed, although `write` has
+    /// not observed the renewal. `write` may be the renewal itself. Its loss is no conflict.
     fn is_obsolete_renewal(&self, write: &ChangeMeta<'_>) -> bool {
         let is_original_seen = self.original.is_some_and(|original| write.has_seen(&original));
         is_original_seen && !write.has_seen(&self.dot)

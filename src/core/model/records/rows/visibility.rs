@@ -17,15 +17,27 @@ impl Row {
         if let Self::Register(_) = self {
             return Cow::Borrowed(self);
         }
-        let is_hidden = |dot: &Dot| marker.is_some_and(|marker| marker.hides(dot, now));
-        let mut hidden = marker.map(|_| self.dots()).unwrap_or_default();
+        self.without(now, marker.map(|marker| move |dot: &Dot| marker.hides(dot, now)))
+    }
+
+    /// Like [`Self::visible_at`], but keeps the values that return if another region has
+    /// concurrently extended the TTL of the collection.
+    #[must_use]
+    pub fn recoverable_at(&self, now: WallTime, marker: &DropMarker) -> Cow<'_, Self> {
+        self.without(now, Some(|dot: &Dot| marker.has_dropped(dot)))
+    }
+
+    /// Removes the expired values, and the values whose dots satisfy `hides`.
+    fn without(&self, now: WallTime, hides: Option<impl Fn(&Dot) -> bool>) -> Cow<'_, Self> {
+        let is_hidden = |dot: &Dot| hides.as_ref().is_some_and(|hides| hides(dot));
+        let mut hidden = hides.as_ref().map(|_| self.dots()).unwrap_or_default();
         hidden.retain(is_hidden);
         let expirations = self.rules().expirations().into_iter();
         hidden.extend(expirations.filter_map(|(dot, at)| has_expired(Some(at), now).then_some(dot)));
         // Part of a counter or of a sum can be hidden although its dot is not.
         let may_hide_additions = match self {
             Self::Counter(counter) => counter.ttls.have_expired(now),
-            Self::Field(field) | Self::Score(field) => marker.is_some() && !field.increments.is_empty(),
+            Self::Field(field) | Self::Score(field) => hides.is_some() && !field.increments.is_empty(),
             _ => false,
         };
         if hidden.is_empty() && !may_hide_additions {

@@ -1,21 +1,19 @@
 //! Tests that TTLs, drops, sweeps and purges converge under log shipping and resyncs, and that the
 //! visible values follow from the causal history alone.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::FileFailurePersistence;
 
 use super::*;
-use crate::format::values;
-use crate::model::causality::Stability;
 use crate::model::ids::SubKey;
-use crate::model::records::record::{RecordId, RecordType, RowId};
+use crate::model::records::record::{RecordId, RecordType};
 use crate::model::records::rows::actions_test::record;
-use crate::model::records::rows::harness_test::{Acknowledged, Event, Replica, World};
-use crate::model::records::rows::{Collection, Delta, Summary};
+use crate::model::records::rows::harness_test::{
+    Acknowledged, Event, Replica, World, assert_summaries_match_rows, purge, sweep, visible,
+};
+use crate::model::records::rows::{Collection, Delta};
 use crate::model::request::{Operation, Precondition, WriteRequest};
 
 /// The largest offset of a replica's clock in the harness.
@@ -83,69 +81,25 @@ fn write(world: &mut World, replica: usize, operation: Operation, ttl_ms: Option
     world.write(replica, &[request.expiring_at(expires_at)]);
 }
 
-fn sweep(world: &mut World, replica: usize, collection: Collection, rows_max: usize) {
-    let local = &world.replicas[replica];
-    let id = record(collection.record_type(), 0).row();
-    let Some(marker) = DropMarker::from_row(local.row(&id)) else {
-        return;
-    };
-    let parts = local
-        .tables
-        .rows
-        .keys()
-        .filter(|part| part.record == id.record && **part != id);
-    let purges = parts.filter_map(|part| marker.sweep(part.clone(), &local.row(part).unwrap()));
-    let writes: Vec<_> = purges
-        .chain([marker.finish_sweep(id.clone())])
-        .take(rows_max)
-        .collect();
-    world.write(replica, &writes);
-}
-
-fn purge(world: &mut World, replica: usize) {
-    let others = world
-        .replicas
-        .iter()
-        .enumerate()
-        .filter(|(index, _)| *index != replica);
-    let reports = others.map(|(_, other)| (other.id.region, Some(other.state.vector.clone())));
-    let stable = Stability::default().observe(&world.replicas[replica].state.vector, reports.collect());
-    world.purge(replica, &stable.vector);
-}
-
 fn run(replicas: usize, steps: &[Step]) -> World {
     let mut world = World::new(replicas);
     for step in steps {
         match step {
             Step::Write(at, operation, ttl) => write(&mut world, at.index(replicas), operation.clone(), *ttl),
             Step::Sync(source, target) => {
-                for commit in world.replicas[source.index(replicas)].applied.clone() {
-                    world.deliver(target.index(replicas), commit);
-                }
+                world.sync(source.index(replicas), target.index(replicas));
             }
             Step::Settle => world.settle(),
             Step::Wait(ms) => world.now_ms += ms,
             Step::Sweep(at, collection, rows) => sweep(&mut world, at.index(replicas), *collection, *rows),
             Step::Purge(at) => purge(&mut world, at.index(replicas)),
             Step::Join(target, source) => {
-                let mut joined = world.replicas[target.index(replicas)].fork();
-                joined.join(&world.replicas[source.index(replicas)]);
-                let commits: Vec<usize> = joined.applied.iter().copied().collect();
-                assert_eq!(joined.tables, world.observer(&commits).tables);
+                world.assert_join_equals_replay(target.index(replicas), source.index(replicas));
             }
         }
     }
     world.settle();
     world
-}
-
-fn visible(replica: &Replica, id: &RowId, now_ms: u64) -> Row {
-    let marker = DropMarker::from_row(replica.row(&id.record.clone().row()));
-    let row = replica
-        .row(id)
-        .unwrap_or_else(|| Row::empty(id.record.record_type));
-    row.visible_at(WallTime::from_millis(now_ms), marker.as_ref())
-        .into_owned()
 }
 
 fn counter_value(replica: &Replica, now_ms: u64) -> i128 {
@@ -209,18 +163,6 @@ fn assert_visible_values_match_specification(world: &World) {
             assert_eq!(found, expected, "{id:?}");
         }
     }
-}
-
-fn assert_summaries_match_rows(replica: &Replica) {
-    let mut rebuilt = BTreeMap::new();
-    for id in replica.tables.rows.keys() {
-        let summary = Summary::with_row(rebuilt.remove(&id.record), id, &replica.row(id).unwrap());
-        rebuilt.extend(summary.map(|summary| (id.record.clone(), summary)));
-    }
-    let encoded = rebuilt
-        .into_iter()
-        .map(|(id, summary)| (id, values::encode_summary(&summary)));
-    assert_eq!(replica.tables.summaries, encoded.collect::<BTreeMap<_, _>>());
 }
 
 /// Stores the seeds of failed cases next to this file.

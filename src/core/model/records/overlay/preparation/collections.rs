@@ -17,6 +17,8 @@ use crate::model::request::{Applied, WriteEffect, WriteRejection, WriteRequest};
 /// collection with more hidden rows is assumed to have members, so that the check cannot stall the
 /// partition.
 const HIDDEN_ROWS_MAX: usize = 10_000;
+/// The same limit for the check that precedes each write to a collection with a TTL.
+const HIDDEN_ROWS_PER_WRITE_MAX: usize = 32;
 
 type Prepared<S> = Result<Result<Applied, WriteRejection>, ApplyError<<S as RowSource>::Error>>;
 
@@ -25,6 +27,7 @@ struct FieldState {
     marker: DropMarker,
     stored: FieldRow,
     visible: FieldRow,
+    recoverable: FieldRow,
 }
 
 impl FieldState {
@@ -57,22 +60,28 @@ impl Preparation {
         let marker = Self::marker(workspace, &id.record, collection)?;
         let row = workspace.row(id)?;
         let visible = row.map(|row| row.visible_at(self.now, Some(&marker)));
+        let recoverable = row.map(|row| row.recoverable_at(self.now, &marker));
         let field_of = |row: Option<&Row>| row.and_then(Row::as_field).cloned().unwrap_or_default();
         Ok(FieldState {
             stored: field_of(row),
             visible: field_of(visible.as_deref()),
+            recoverable: field_of(recoverable.as_deref()),
             marker,
         })
     }
 
-    /// Empties a collection whose TTL has ended, so that the following write starts a new one.
-    pub(super) fn restart_if_expired<S: RowSource>(
+    /// Ends a collection that has expired or has lost its last member, so that the following write
+    /// starts a new collection without a TTL.
+    pub(super) fn restart_if_ended<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
         record: &RecordId,
         collection: Collection,
     ) -> Result<(), ApplyError<S::Error>> {
-        if let Some(restart) = Self::marker(workspace, record, collection)?.restart(self.now) {
+        let marker = Self::marker(workspace, record, collection)?;
+        if let Some(restart) = marker.restart(self.now)
+            && !self.has_members(workspace, record, &marker, HIDDEN_ROWS_PER_WRITE_MAX)?
+        {
             self.push(workspace, record.clone(), restart)?;
         }
         Ok(())
@@ -89,7 +98,7 @@ impl Preparation {
     ) -> Prepared<S> {
         let record = request.record();
         if !update.only_removes() {
-            self.restart_if_expired(workspace, &record, collection)?;
+            self.restart_if_ended(workspace, &record, collection)?;
         }
         let mut version = None;
         let mut removed = 0;
@@ -116,7 +125,16 @@ impl Preparation {
             let dot = self.commit.change_meta(self.commit.changes.len()).dot;
             let is_dropped = |dot: &_| state.marker.has_dropped(dot);
             let writer = state.writer(part);
-            match writer.increment(&state.visible, is_dropped, (dot, *amount), request.expires_at) {
+            let FieldState {
+                visible, recoverable, ..
+            } = &state;
+            match writer.increment(
+                visible,
+                recoverable,
+                is_dropped,
+                (dot, *amount),
+                request.expires_at,
+            ) {
                 Ok(delta) => version = Some(self.push(workspace, record.clone(), delta)?),
                 Err(rejection) => return Ok(Err(rejection)),
             }
@@ -181,13 +199,13 @@ impl Preparation {
                 state.visible.value().map(|_| renewal())
             }
             (Some(collection), TtlTarget::RestoredCollection) => {
-                self.restart_if_expired(workspace, &record, collection)?;
-                Some(Self::marker(workspace, &record, collection)?.set_ttl(expires_at, self.now))
+                self.restart_if_ended(workspace, &record, collection)?;
+                Some(Self::marker(workspace, &record, collection)?.set_ttl(expires_at))
             }
             (Some(collection), TtlTarget::Record) => {
                 let marker = Self::marker(workspace, &record, collection)?;
-                let exists = self.has_members(workspace, &record, &marker)?;
-                exists.then(|| marker.set_ttl(expires_at, self.now))
+                let exists = self.has_members(workspace, &record, &marker, HIDDEN_ROWS_MAX)?;
+                exists.then(|| marker.set_ttl(expires_at))
             }
             (None, _) => match self.renewal(workspace.row(&record.clone().row())?, request) {
                 Ok(delta) => delta,
@@ -230,6 +248,7 @@ impl Preparation {
         workspace: &Workspace<'_, S>,
         record: &RecordId,
         marker: &DropMarker,
+        rows_max: usize,
     ) -> Result<bool, S::Error> {
         if marker.has_expired(self.now) {
             return Ok(false);
@@ -241,7 +260,7 @@ impl Preparation {
             return Ok(true);
         }
         let mut after = None;
-        for _ in 0..HIDDEN_ROWS_MAX {
+        for _ in 0..rows_max {
             let Some((part, row)) = workspace.source.next_row(record, after.as_ref())? else {
                 return Ok(false);
             };

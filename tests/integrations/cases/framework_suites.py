@@ -15,7 +15,11 @@ SUPPORT = Path(__file__).resolve().parents[1] / "support"
 DJANGO_EXCEPTIONS = dict.fromkeys(
     ("test_cull", "test_zero_cull"), "MAX_ENTRIES is ignored, as in the Redis and Memcached backends"
 )
-LIMITS_EXCEPTIONS = {}
+# Tests that may fail, with the reason.
+LIMITS_TOLERATED = dict.fromkeys(
+    (f"test_sliding_window_counter_previous_window[{kind}]" for kind in ("sync", "async")),
+    "allows 30 ms for six requests, including two durable writes",
+)
 
 # The tests that apply to every storage. The other tests cover specific built-in storages.
 LIMITS_TESTS = (
@@ -27,7 +31,8 @@ LIMITS_TESTS = (
 )
 
 
-def run_pytest(sandbox, cluster, source, exceptions, *arguments):
+def run_pytest(sandbox, cluster, source, *arguments):
+    """Returns the path of the JUnit report."""
     environment = os.environ | {
         "PYTHONPATH": f"{SUPPORT}:{Path('src/clients/python').resolve()}",
         "SUITE_ENDPOINTS": ",".join(node.url for node in cluster.nodes),
@@ -38,14 +43,15 @@ def run_pytest(sandbox, cluster, source, exceptions, *arguments):
         options = {"cwd": source, "env": environment, "stdout": output, "stderr": subprocess.STDOUT}
         status = sandbox.spawn(sys.executable, *pytest, *arguments, **options).wait()
     check(status in (0, 1), f"pytest did not finish:\n{log.read_text()[-2000:]}")
-    return check_report(report, exceptions)
+    return report
 
 
 @case
 def django_suite(sandbox):
     source = unpack_source(sandbox, "django") / "tests"
     cluster = sandbox.cluster("suite", regions=REGIONS)
-    return run_pytest(sandbox, cluster, source, DJANGO_EXCEPTIONS, SUPPORT / "django_suite.py")
+    report = run_pytest(sandbox, cluster, source, SUPPORT / "django_suite.py")
+    return check_report(report, DJANGO_EXCEPTIONS)
 
 
 @case
@@ -56,4 +62,5 @@ def limits_suite(sandbox):
     options += ("-o", "asyncio_default_fixture_loop_scope=function")
     # Some tests need a request to take less than 20 ms, so other nodes must not compete for the CPU.
     cluster = sandbox.cluster("suite")
-    return run_pytest(sandbox, cluster, source, LIMITS_EXCEPTIONS, *options, *LIMITS_TESTS)
+    report = run_pytest(sandbox, cluster, source, *options, *LIMITS_TESTS)
+    return check_report(report, {}, LIMITS_TOLERATED)

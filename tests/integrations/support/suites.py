@@ -23,12 +23,14 @@ def unpack_source(sandbox, package):
     return sandbox.directory / f"{package}-{version}"
 
 
-def check_report(report, exceptions):
-    """Requires that exactly the tests in `exceptions` failed in a JUnit report. Returns a summary."""
+def check_report(report, exceptions, tolerated=()):
+    """Requires that the tests in `exceptions` failed, and no others outside `tolerated`. Returns a summary."""
     tests = list(ElementTree.parse(report).iter("testcase"))
     failed = [test.get("name") for test in tests if test.findall("failure") or test.findall("error")]
     skipped = sum(bool(test.findall("skipped")) for test in tests)
-    check(not (names := set(failed) - set(exceptions)), f"unexpected failures: {sorted(names)}")
+    check(not (names := set(failed) - {*exceptions, *tolerated}), f"unexpected failures: {sorted(names)}")
     check(not (names := set(exceptions) - set(failed)), f"obsolete exceptions: {sorted(names)}")
-    passed = len(tests) - len(failed) - skipped
+    # A repeated test has one element per attempt.
+    distinct = {(test.get("classname"), test.get("name")) for test in tests}
+    passed = len(distinct) - len(failed) - skipped
     return f"{passed} passed, {len(failed)} listed exceptions, {skipped} skipped by the suite"

@@ -26,8 +26,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Percentage of responses that a consumer abandons at a random event.
 const DISCONNECT_PERCENT: u64 = 30;
+/// The fields of an event that a replica stores.
+const CONTENT_FIELDS: [&str; 6] = [
+    "value",
+    "value_base64",
+    "score",
+    "version",
+    "siblings",
+    "expires_at",
+];
 
-struct Consumer {
+/// A consumer and its replica.
+pub struct Consumer {
     namespace: &'static str,
     gateway: Gateway,
     recorder: Recorder,
@@ -40,7 +50,7 @@ struct Consumer {
 }
 
 impl Consumer {
-    fn new(namespace: &'static str, world: &mut World) -> Self {
+    pub fn new(namespace: &'static str, world: &mut World) -> Self {
         Self {
             namespace,
             gateway: world.gateway(),
@@ -91,10 +101,10 @@ impl Consumer {
                     self.recorder.reached("feed reported a lost conflict");
                 }
                 let row = ["type", "key", "member", "field"].map(text).join("/");
-                let contents =
-                    ["value", "value_base64", "version", "siblings"].map(|field| event[field].clone());
+                let contents = CONTENT_FIELDS.map(|field| event[field].clone());
                 match text("op") {
                     "put" => self.rows.insert(row, contents.into()),
+                    "expire" if event["expires_at"].is_string() => self.rows.insert(row, contents.into()),
                     _ => self.rows.remove(&row),
                 };
             }
@@ -116,12 +126,28 @@ impl Consumer {
     async fn roam(&mut self, regions: &[RegionId], rng: Rng, until: Moment) {
         while time::now() < until {
             tokio::time::sleep(rng.around(POLL_INTERVAL)).await;
-            let mut events = self.fetch(*rng.pick(regions), POLL_TIMEOUT).await;
-            if rng.percent(DISCONNECT_PERCENT) {
-                events.truncate(rng.index(events.len() + 1));
-            }
-            events.iter().for_each(|event| self.apply(event));
+            self.poll(*rng.pick(regions), &rng).await;
         }
+    }
+
+    /// Sends one request, and applies all or some of the events in the response.
+    pub async fn poll(&mut self, region: RegionId, rng: &Rng) {
+        let mut events = self.fetch(region, POLL_TIMEOUT).await;
+        if rng.percent(DISCONNECT_PERCENT) {
+            events.truncate(rng.index(events.len() + 1));
+        }
+        events.iter().for_each(|event| self.apply(event));
+    }
+
+    /// Catches up, and returns a difference from `store`, a new consumer that reads a snapshot.
+    pub async fn compare(&mut self, mut store: Self, region: RegionId) -> Option<String> {
+        self.catch_up(region).await;
+        store.catch_up(region).await;
+        self.rows.keys().chain(store.rows.keys()).find_map(|row| {
+            let actual = self.rows.get(row);
+            let expected = store.rows.get(row);
+            (actual != expected).then(|| format!("has {actual:?} for {row} instead of {expected:?}"))
+        })
     }
 
     async fn catch_up(&mut self, region: RegionId) {
@@ -174,16 +200,9 @@ impl Consumers {
     pub fn check(self, params: &RunParams, world: &mut World) {
         let region = *Rng::new(params.seed, "last feed region").pick(&world.regions());
         for (namespace, consumer) in self.0 {
-            let mut store = Consumer::new(namespace, world);
+            let store = Consumer::new(namespace, world);
             let difference = run_client_task(world, RESPONSE_TIMEOUT * 4, |_| async move {
-                let mut replica = consumer.lock().await;
-                replica.catch_up(region).await;
-                store.catch_up(region).await;
-                replica.rows.keys().chain(store.rows.keys()).find_map(|row| {
-                    let actual = replica.rows.get(row);
-                    let expected = store.rows.get(row);
-                    (actual != expected).then(|| format!("has {actual:?} for {row} instead of {expected:?}"))
-                })
+                consumer.lock().await.compare(store, region).await
             });
             match difference.unwrap_or_else(|| Some("did not catch up".to_owned())) {
                 None => world.recorder().reached("feed replica equals the store"),

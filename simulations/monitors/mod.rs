@@ -6,3 +6,4 @@ pub mod health;
 pub mod local_replicas;
 pub mod members;
 pub mod placements;
+pub mod score_index;

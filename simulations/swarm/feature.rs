@@ -28,6 +28,7 @@ features! {
     Records => workloads::basic::RECORDS,
     Objects => workloads::basic::OBJECTS,
     Collections => workloads::collections::COLLECTIONS,
+    Scores => workloads::scores::SCORES,
     Merges => workloads::merges::MERGES,
     Search => workloads::search::SEARCH,
 
@@ -99,6 +100,7 @@ features! {
     Drops => workloads::deletion::drops::DROPS,
     Lifecycle => workloads::deletion::expiration::LIFECYCLE,
     Ttls => workloads::deletion::expiration::TTLS,
+    Renewals => workloads::deletion::renewals::RENEWALS,
     Multipart => workloads::deletion::multipart::MULTIPART,
     Versions => workloads::deletion::versions::VERSIONS,
     Imports => workloads::deletion::imports::IMPORTS,

@@ -15,6 +15,7 @@ fn storage(bug: Mutation) -> Option<Selection> {
     Some(match bug {
         // Basic workloads.
         Mutation::MergeOnlyTwoSiblings | Mutation::MergeDropsOlderFields => only(1, 1, &[Feature::Merges]),
+        Mutation::KeepCanceledIncrements => only(2, 1, &[Feature::Scores]),
         Mutation::SkipIndexUpdate | Mutation::IndexBuildSkipsObject => only(1, 1, &[Feature::Search]),
 
         // Durability and permanent losses.
@@ -109,6 +110,7 @@ fn deletion_and_security(bug: Mutation) -> Option<Selection> {
         Mutation::RestoreErasedKeys => only(1, 1, &[Feature::Erasures, Feature::Backups]),
         Mutation::AwaitIdleRegions => only(2, 1, &[Feature::Lifecycle]),
         Mutation::KeepExpiredValues => only(1, 1, &[Feature::Ttls]),
+        Mutation::RestartIgnoresExtension => only(2, 1, &[Feature::Renewals, Feature::Partitions]),
         Mutation::ErasureSkipsChunks | Mutation::ErasureSkipsCompaction => only(1, 1, &[Feature::Erasures]),
         Mutation::ErasureSkipsLogs | Mutation::EraseLaterWrites => only(2, 1, &[Feature::Erasures]),
         Mutation::KeepDroppedRows | Mutation::ReadDroppedGeneration => only(1, 1, &[Feature::Drops]),

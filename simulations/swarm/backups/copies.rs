@@ -9,6 +9,7 @@ use futures_util::future::{join, try_join_all};
 use super::commands::{self, Job};
 use super::{Backup, QUOTA_RECORDS, writer};
 use crate::evidence::Moment;
+use crate::swarm::workloads::scores;
 use crate::swarm::{Call, Container, Context, Feature, Key, Kind, Property};
 use crate::world::World;
 
@@ -89,6 +90,9 @@ impl RestoredCopy {
         try_join_all(comparisons).await?;
         if self.source.name == self.backup.container(Kind::Namespace).name {
             check_settings(context, self.region, name).await?;
+        }
+        if self.source.name == scores::NAMESPACE {
+            Box::pin(scores::check_copy(context, self.region, name)).await?;
         }
         Ok(())
     }

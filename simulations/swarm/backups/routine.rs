@@ -16,7 +16,7 @@ use super::{
     undo, writer,
 };
 use crate::evidence::Moment;
-use crate::swarm::workloads::placements;
+use crate::swarm::workloads::{placements, scores};
 use crate::swarm::{Activity, Call, Container, Context, Feature, Kind, Level, Property};
 use crate::world::external::ChangeKind;
 use crate::world::{World, time};
@@ -378,7 +378,8 @@ impl Activity for Routine {
         };
         let mut sources = context.containers();
         sources.retain(|source| {
-            source.name == "objects" && source.placement.as_deref() == self.backup.placement
+            ["objects", scores::NAMESPACE].contains(&source.name.as_str())
+                && source.placement.as_deref() == self.backup.placement
         });
         sources.extend([Kind::Namespace, Kind::Bucket].map(|kind| self.backup.container(kind)));
         for source in sources {

@@ -6,5 +6,6 @@ pub mod deletion;
 pub mod merges;
 pub mod packing;
 pub mod placements;
+pub mod scores;
 pub mod search;
 pub mod sinks;

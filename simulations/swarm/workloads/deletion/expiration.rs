@@ -44,7 +44,7 @@ const SHORT: Duration = Duration::from_secs(4);
 /// A period that outlasts a run, but not a large clock jump.
 const LONG: Duration = Duration::from_secs(900);
 /// Bound on the difference between two correct clocks.
-const CLOCK_ERROR: Duration = Duration::from_millis(600);
+pub(super) const CLOCK_ERROR: Duration = Duration::from_millis(600);
 /// Time before the end of a period at which the data is read.
 const PROBE_LEAD: Duration = Duration::from_millis(300);
 
@@ -55,7 +55,7 @@ const RECORDS: &str = "expiring-records";
 const TTL_SCENARIOS: usize = 8;
 
 /// Returns the earliest true time at which a period may end if it runs from `start`.
-fn end_of(start: &Operation, period: Duration) -> WallTime {
+pub(super) fn end_of(start: &Operation, period: Duration) -> WallTime {
     start.sent_at.plus(period).minus(CLOCK_ERROR)
 }
 
@@ -75,7 +75,7 @@ async fn jump_error(context: &Context) -> Duration {
 
 /// Returns whether the periods that start during the faults end within the run. A period that
 /// starts by a fast clock ends late, because timestamps never decrease (decision 0100).
-fn are_periods_exact(context: &Context) -> bool {
+pub(super) fn are_periods_exact(context: &Context) -> bool {
     !context.plan().has(Feature::ClockJumps)
 }
 

@@ -6,18 +6,23 @@ pub mod expiration;
 mod former_members;
 pub mod imports;
 pub mod multipart;
+pub mod renewals;
 pub mod versions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
+use atoll_core::format::keys::{NameKey, RowKey};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
 use atoll_runtime::env::store::Family;
 use axum::http::Method;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::swarm::{Call, Context, Key};
+use crate::monitors::score_index;
+use crate::swarm::{Call, Context, Feature, Key, Target};
 use crate::world::canaries::Canary;
 use crate::world::disk::SimDisk;
 use crate::world::{Membership, World};
@@ -26,6 +31,7 @@ use crate::world::{Membership, World};
 const INLINE_BYTES: usize = 48;
 /// Size of the smallest object that is stored in a chunk. It is also the minimum part size.
 const CHUNKED_BYTES: usize = OBJECT_INLINE_BYTES_MAX + 1;
+const FINALIZATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs `count` scenarios, each of which starts at a random time during the faults.
 async fn scatter<F>(context: &Context, count: usize, scenario: impl Fn(usize) -> F) -> Result<(), String>
@@ -94,4 +100,40 @@ async fn await_reclaimed(context: &Context, canaries: &BTreeSet<Canary>) -> Resu
         Ok(())
     };
     context.eventually(check).await
+}
+
+/// Waits until no member has a row or a listing entry for one of `keys`, and every score index
+/// matches its rows.
+pub(super) async fn await_purged(context: &Context, namespace: &str, keys: &[String]) -> Result<(), String> {
+    let check = || async move {
+        for disk in member_disks(context).await {
+            score_index::check(&disk)?;
+            let rows = disk.all(Family::Rows);
+            let names = disk.all(Family::Names);
+            let stored = rows.iter().filter_map(|(key, _)| RowKey::decode(key).ok());
+            let listed = names.iter().filter_map(|(key, _)| NameKey::decode(key).ok());
+            for id in stored
+                .map(|key| key.row)
+                .chain(listed.map(|NameKey(record)| record.row()))
+            {
+                let has_key = keys.iter().any(|key| key == id.record.key.as_str());
+                if has_key && id.record.namespace.plain_name() == namespace {
+                    return Err(format!("{} has not purged {id:?}", disk.site));
+                }
+            }
+        }
+        Ok(())
+    };
+    context.eventually(check).await
+}
+
+/// Waits until the latest feature level is active. The upgrade can outlast the faults.
+pub(super) async fn await_finalization(context: &Context) {
+    let status = Call::get("/v1/cluster/upgrade");
+    while context.plan().has(Feature::Upgrade) {
+        context.sleep(FINALIZATION_POLL_INTERVAL).await;
+        if context.send(Target::Any, &status).await.json()["feature_level"] == FeatureLevel::LATEST.0 {
+            return;
+        }
+    }
 }

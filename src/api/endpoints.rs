@@ -222,6 +222,11 @@ pub(crate) const SCORES: &[Parameter] = &[
     LIMIT,
     Parameter::Text("min", "Returns only members whose score is at least this number"),
     Parameter::Text("max", "Returns only members whose score is at most this number"),
+    Parameter::Choice(
+        "by_member",
+        "Orders by member instead of by score, so that paging misses no member whose score changes",
+        BOOLEANS,
+    ),
     REVERSE,
     SIZE,
 ];

@@ -327,7 +327,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
 
     fn deserialize_enum<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        serde_name: &'static str,
         variants: Names,
         visitor: V,
     ) -> Result<V::Value, Error> {
@@ -341,7 +341,18 @@ impl<'de> Deserializer<'de> for &mut Sampler {
             fields: &mut fields,
         })?;
         let visited = fields.visited;
-        self.record(name, format!("::{}", variants[index as usize]), &visited, start);
+        // A private enum can define the encoding of a public type, whose name it then declares.
+        let public_name = if name.contains(serde_name) {
+            name
+        } else {
+            serde_name
+        };
+        self.record(
+            public_name,
+            format!("::{}", variants[index as usize]),
+            &visited,
+            start,
+        );
         Ok(value)
     }
 }

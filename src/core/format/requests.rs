@@ -475,7 +475,7 @@ fn is_valid_query(query: &Query) -> bool {
         Query::Keys { prefix, page, .. } => prefix.len() <= limits::KEY_BYTES_MAX && is_valid_page(page),
         Query::Collection(record, selection) => {
             match (Collection::for_type(record.record_type), &**selection) {
-                (Some(Collection::Set | Collection::Map), Selection::Names(range)) => range.is_bounded(),
+                (Some(_), Selection::Names(range)) => range.is_bounded(),
                 (Some(Collection::SortedSet), Selection::Scores(range)) => range.is_bounded(),
                 (collection, selection) => collection.is_some() && *selection == Selection::Size,
             }

@@ -195,6 +195,7 @@ async fn sorted_set_is_ordered_by_score_and_then_by_member() {
         ("min=0&max=7", "bcf"),
         ("min=-inf&max=0&reverse=true", "cbdg"),
         ("min=7.1&max=7.2", ""),
+        ("by_member=true", "abcdefg"),
     ] {
         assert_eq!(names(&server, "sorted_sets/z", query).await, expected, "{query}");
     }
@@ -216,6 +217,7 @@ async fn sorted_set_is_ordered_by_score_and_then_by_member() {
     )
     .await;
     assert_eq!(names(&server, "sorted_sets/z", "").await, "aeg");
+    assert_eq!(names(&server, "sorted_sets/z", "reverse=true&max=2").await, "ea");
     assert_eq!(get(&server, "sorted_sets/z?size=true").await["size"], 3);
     assert_eq!(
         get(&server, "sorted_sets").await["keys"],

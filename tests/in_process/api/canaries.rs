@@ -85,6 +85,14 @@ const SEEDS: &[(&str, &str)] = &[
     ("PUT /v1/data/shared/sets/canaryrecord/member", ""),
     ("PUT /v1/data/shared/maps/known/field", r#""canaryvalue""#),
     ("PUT /v1/data/shared/maps/canaryrecord/field", "1"),
+    (
+        "PUT /v1/data/shared/sorted_sets/known/canaryvalue",
+        r#"{"score": 1}"#,
+    ),
+    (
+        "PUT /v1/data/shared/sorted_sets/canaryrecord/member",
+        r#"{"score": 1}"#,
+    ),
     ("POST /v1/data/shared/counters/canaryrecord", r#"{"add": 1}"#),
     ("PUT /v1/data/shared/flags/canaryrecord", r#"{"enabled": true}"#),
     (
@@ -100,6 +108,7 @@ const CONTROLS: &[(&str, &str)] = &[
     ("GET /v1/data", NAME),
     ("GET /v1/data/{namespace}/registers", RECORD_KEY),
     ("GET /v1/data/{namespace}/registers/{key}", VALUE),
+    ("GET /v1/data/{namespace}/sorted_sets/{key}", VALUE),
     ("GET /v1/data/{namespace}/changes", OBJECT_KEY),
     ("GET /v1/data/{namespace}/consumers", NAME),
     ("GET /v1/data/{namespace}/search", OBJECT_KEY),
@@ -502,7 +511,7 @@ async fn no_route_reveals_more_than_it_declares_and_the_caller_may_read() {
     sweep.read_all("cluster admin", &admin, CANARIES).await;
 
     // The hostile tenant creates resources with the victim's names before it reads them.
-    let routes = routes_with(&["PUT", "GET", "HEAD", "POST", "DELETE"]);
+    let routes = routes_with(&["PUT", "GET", "HEAD", "POST", "PATCH", "DELETE"]);
     assert_eq!(routes.len(), Route::all().len());
     sweep.attack(&routes).await;
     sweep.finish();

@@ -39,6 +39,7 @@ const TYPES: &[&str] = &[
     "counter",
     "set",
     "map",
+    "sorted_set",
     "flag",
     "bounded_counter",
     "object",

@@ -202,14 +202,20 @@ fn read_action(
             ));
         }
         Selection::Size
-    } else if record_type == RecordType::SortedSet {
+    } else if record_type == RecordType::SortedSet && !query.flag("by_member")? {
         Selection::Scores(query.score_range()?)
+    } else if query.text("min").or(query.text("max")).is_some() {
+        return Err(Problem::invalid(
+            "min and max apply only to reads in score order: omit by_member",
+        ));
     } else {
         Selection::Names(query.name_range()?)
     };
+    let may_reach_old_nodes =
+        record_type != RecordType::SortedSet && api.peers.levels.active() < FeatureLevel::V3;
     Ok(Action::Read(match selection {
         // Nodes of earlier releases have only this query.
-        Selection::Names(names) if names.is_plain_page() && api.peers.levels.active() < FeatureLevel::V3 => {
+        Selection::Names(names) if names.is_plain_page() && may_reach_old_nodes => {
             Query::Parts(record, names.page)
         }
         selection => Query::Collection(record, Box::new(selection)),

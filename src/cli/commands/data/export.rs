@@ -292,6 +292,7 @@ impl Source<'_> {
         let query = PageQuery {
             after,
             limit: PAGE_PARTS_MAX,
+            by_member: self.kind == RecordKind::SortedSets,
             ..PageQuery::default()
         };
         with_retries(async || self.client.parts_page("export", self.kind, record, &query).await).await

@@ -182,6 +182,8 @@ pub struct PageQuery<'a> {
     pub names: NameRange<'a>,
     /// Bounds and direction for the members of a sorted set.
     pub scores: ScoreRange,
+    /// Order a sorted set by member, so that paging misses no member whose score changes.
+    pub by_member: bool,
     /// Include the value of each key. Not available for collections.
     pub values: bool,
 }
@@ -192,6 +194,7 @@ impl PageQuery<'_> {
         let path = self.scores.apply(self.names.apply(path));
         path.query_optional("prefix", self.prefix)
             .query_flag("values", self.values)
+            .query_flag("by_member", self.by_member)
             .query_optional("after", self.after)
             .query("limit", &self.limit.to_string())
     }

@@ -18,7 +18,7 @@ async fn get(node: &Region, path: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scores_and_extended_sessions_survive_a_partition_and_a_crash() {
-    let cluster = Cluster::builder().regions(2).start().await;
+    let cluster = Cluster::builder().start().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     send(
         eu,

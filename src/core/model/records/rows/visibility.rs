@@ -28,9 +28,9 @@ impl Row {
     }
 
     /// Removes the expired values, and the values whose dots satisfy `hides`.
-    fn without(&self, now: WallTime, hides: Option<impl Fn(&Dot) -> bool>) -> Cow<'_, Self> {
-        let is_hidden = |dot: &Dot| hides.as_ref().is_some_and(|hides| hides(dot));
-        let mut hidden = hides.as_ref().map(|_| self.dots()).unwrap_or_default();
+    fn without(&self, now: WallTime, hides: Option<impl Fn(&Dot) -> bool + Copy>) -> Cow<'_, Self> {
+        let is_hidden = |dot: &Dot| hides.is_some_and(|hides| hides(dot));
+        let mut hidden = hides.map(|_| self.dots()).unwrap_or_default();
         hidden.retain(is_hidden);
         let expirations = self.rules().expirations().into_iter();
         hidden.extend(expirations.filter_map(|(dot, at)| has_expired(Some(at), now).then_some(dot)));

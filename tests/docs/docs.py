@@ -2,7 +2,7 @@
 
 In a tutorial, all `sh` blocks run in one shell, and every command must succeed. A `text` block
 that directly follows an `sh` block lists lines that the output must contain, in that order, with
-`...` as a wildcard. Use a `console` block for commands that must not run.
+`...` as a wildcard. `console` blocks, and all other pages, are tested by scenarios.py.
 """
 
 import contextlib
@@ -21,10 +21,9 @@ import time
 import urllib.request
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-# These pages start their own clusters, on addresses from regions.toml.
-RUNBOOKS = ["docs/operations/disaster-recovery.md"]
-TUTORIALS = ["README.md", "docs/getting-started.md", "docs/guides/change-feeds.md", "docs/guides/merge-handlers.md", "docs/guides/placement.md", *RUNBOOKS]
+import manual
+from manual import ROOT, RUNBOOKS, TUTORIALS, first_missing_line
+
 # The metrics of backups, sinks and consumers have samples only if these tables exist.
 DESTINATIONS = """
 [[backup]]
@@ -258,15 +257,6 @@ def check_reference(name, expected):
     return "out of date; run scripts/ci/docs --generate\n" + "".join(diff[2:40])
 
 
-def first_missing_line(expected, output):
-    remaining = (" ".join(line.split()) for line in output.splitlines())
-    for line in expected.splitlines():
-        pattern = re.escape(" ".join(line.split())).replace(re.escape("..."), ".*")
-        if line not in ("", "...") and not any(re.fullmatch(pattern, x) for x in remaining):
-            return line
-    return None
-
-
 def check_tutorial(name, atoll):
     """Returns an error message for the first block that fails or prints unexpected output."""
     text = (ROOT / name).read_text()
@@ -311,6 +301,7 @@ def main(mode, atoll):
         return 0
     errors = {name: check_reference(name, text) for name, text in pages.items()}
     errors |= {name: check_tutorial(name, atoll) for name in TUTORIALS}
+    errors["commands without a test"] = "\n".join(manual.untested_blocks())
     for name, error in errors.items():
         print(f"{name}: {error or 'ok'}")
     return 1 if any(errors.values()) else 0

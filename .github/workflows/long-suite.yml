@@ -35,6 +35,7 @@ jobs:
           - { part: compose, cache: test }
           - { part: package, cache: test }
           - { part: chart, cache: check }
+          - { part: manual, cache: test }
           - { part: s3, cache: s3 }
           - { part: integrations, cache: s3 }
           - { part: soak, cache: s3 }
@@ -53,7 +54,7 @@ jobs:
         if: matrix.part == 'instructions'
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends valgrind
       - name: Update the package index for nats-server
-        if: matrix.part == 'integrations' || matrix.part == 'soak'
+        if: matrix.part == 'integrations' || matrix.part == 'soak' || matrix.part == 'manual'
         run: sudo apt-get update
       - run: scripts/test --full ${{ matrix.part }}
       - name: Upload the resource samples and logs

@@ -47,7 +47,7 @@ provide() {
       mc) from_conda mc minio-client ;;
       minio) from_conda minio minio-server ;;
       tofu) from_conda tofu opentofu ;;
-      rclone | restic | vault) from_conda "$program" "$program" ;;
+      rclone | restic | s5cmd | vault) from_conda "$program" "$program" ;;
       caddy | nats-server | nginx) unpack_from_apt "$program" ;;
       dig) install_from_apt dig bind9-dnsutils ;;
       ip) install_from_apt ip iproute2 ;;

@@ -137,6 +137,16 @@ def print_commands(kind, selector, *replacements):
     print(text)
 
 
+def print_listing(text):
+    """Prints the only code block on $PAGE that contains `text`, whatever its language."""
+    source = (manual.ROOT / manual.pages()[os.environ["PAGE"]].path).read_text()
+    listings = [element["code"] or "" for element in manual.ELEMENT.finditer(source)]
+    matches = [listing for listing in listings if text in listing]
+    if len(matches) != 1:
+        sys.exit(f"listing '{text}' has {len(matches)} matches")
+    print(matches[0])
+
+
 def check_output(selector, path):
     """Compares a block's output with the `text` block that follows it on $PAGE."""
     block, _ = manual.pages()[os.environ["PAGE"]].select("block", selector)
@@ -147,6 +157,6 @@ def check_output(selector, path):
 if __name__ == "__main__":
     commands = {
         "run": run, "untested": report_untested, "programs": programs,
-        "commands": print_commands, "check-output": check_output,
+        "commands": print_commands, "listing": print_listing, "check-output": check_output,
     }
     sys.exit(commands[sys.argv[1]](*sys.argv[2:]))

@@ -51,6 +51,9 @@ step() {
   eval "$step_command"
 }
 
+# listing 'TEXT': prints the only code block that contains TEXT, such as a TOML table or a policy.
+listing() { manual listing "$1"; }
+
 # prints PATTERN COMMAND...: the command must succeed, and its output must match the pattern.
 prints() {
   local output
@@ -67,6 +70,9 @@ fails() {
   fi
   grep -qE -- "$1" <<<"$output" || { printf 'expected %s from: %s\n%s\n' "$1" "${*:2}" "$output" >&2; return 1; }
 }
+
+# responds STATUS CURL_ARGUMENT...: the response must have the HTTP status.
+responds() { prints "^status $1\$" curl -sS --write-out '\nstatus %{http_code}' "${@:2}"; }
 
 # eventually COMMAND...: repeats the command until it succeeds, for up to three minutes. Use it only
 # for effects that the manual describes as asynchronous.

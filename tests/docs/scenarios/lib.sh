@@ -109,10 +109,17 @@ endpoint_of() {
   echo "${SCHEME:-http}://$address"
 }
 
+# issue_certificate NODE: creates the CA and the node's certificate in certs/, unless they exist.
+issue_certificate() {
+  [ -e certs/ca.pem ] || atoll certs init --cluster manual --dir certs
+  [ -e "certs/$1.pem" ] || atoll certs issue --region "${1%-*}" --node "$1" --dir certs
+}
+
 # start_node NODE [OPTION...]: starts a node of regions.toml with the directory data/NODE and the
 # log NODE.log, and does not wait for it.
 declare -A node_pids
 start_node() {
+  issue_certificate "$1" >/dev/null
   atoll serve --config regions.toml --region "${1%-*}" --node "$1" --data "data/$1" "${@:2}" >>"$1.log" 2>&1 &
   node_pids[$1]=$!
 }

@@ -6,6 +6,7 @@ those tests has run. Commands that need outside infrastructure are marked with a
 
     <!-- requires: a Kubernetes cluster -->            applies to the next block or paragraph
     <!-- section requires: a Kubernetes cluster -->    applies up to the next heading
+    <!-- page requires: a Kubernetes cluster -->       applies to the rest of the page
 """
 
 import functools
@@ -28,8 +29,8 @@ TUTORIALS = [
 ELEMENT = re.compile(
     r"(?m)^ *```(?P<language>\w*)\n(?P<code>(?:.*\n)*?) *```\n"
     r"(?:\n *```text\n(?P<output>(?:.*\n)*?) *```\n)?"
-    r"|^ *<!-- (?P<scope>section )?requires: (?P<requirement>.+) -->\n"
-    r"|(?P<paragraph>(?:^(?! *```| *<!-- (?:section )?requires:).+\n)+)"
+    r"|^ *<!-- (?P<scope>section |page )?requires: (?P<requirement>.+) -->\n"
+    r"|(?P<paragraph>(?:^(?! *```| *<!-- (?:section |page )?requires:).+\n)+)"
 )
 # A code span is a command if it starts with one of these programs and has arguments.
 INLINE_COMMAND = re.compile(
@@ -64,16 +65,17 @@ class Page:
         self._parse(path.read_text())
 
     def _parse(self, text):
-        next_is_external = section_is_external = False
+        next_is_external = section_is_external = page_is_external = False
         for element in ELEMENT.finditer(text):
             if element["requirement"]:
                 next_is_external = True
-                section_is_external |= bool(element["scope"])
+                section_is_external |= element["scope"] == "section "
+                page_is_external |= element["scope"] == "page "
                 continue
             paragraph = element["paragraph"] or ""
             if paragraph.startswith("#"):
                 section_is_external = False
-            is_external = next_is_external or section_is_external
+            is_external = next_is_external or section_is_external or page_is_external
             next_is_external = False
             if element["language"] in ("sh", "console"):
                 line = text.count("\n", 0, element.start()) + 1

@@ -1,4 +1,4 @@
-"""The soak test's clients, and their record of every acknowledged write."""
+"""The clients of the soak and upgrade tests, and their record of every acknowledged write."""
 
 import collections
 import copy
@@ -11,6 +11,7 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
+from functools import partial
 
 from cluster import Failed, until
 from cases.feed import Consumer
@@ -24,6 +25,11 @@ RETRY_SECONDS = 300
 # Time after which a key is reused. Objects are packed, tiered and corrupted in the meantime.
 REUSE_SECONDS = 180
 TICKETS = 10**9
+
+# A request that had to be repeated or was slow. Each failure has its start time, end time and error.
+Delay = collections.namedtuple("Delay", "node description started seconds failures")
+SLOW_SECONDS = 1
+delays = collections.deque(maxlen=100_000)
 
 
 def retry(description, attempt):
@@ -39,10 +45,30 @@ def retry(description, attempt):
             time.sleep(2)
 
 
+def send(node, description, attempt):
+    """Repeats a client request to `node` until it succeeds, and adds it to `delays` if it was delayed."""
+    started, failures = time.monotonic(), []
+
+    def record_failure():
+        sent = time.monotonic()
+        try:
+            return [attempt()]
+        except Exception as error:
+            failures.append((sent, time.monotonic(), error))
+            raise
+
+    try:
+        return retry(description, record_failure)[0]
+    finally:
+        seconds = time.monotonic() - started
+        if failures or seconds > SLOW_SECONDS:
+            delays.append(Delay(node.name, description, started, seconds, failures))
+
+
 def call(node, method, path, body=None, headers=None):
     """Repeats a request until it succeeds, and returns the body. A write takes effect once."""
     headers = (headers or {}) | ({} if method == "GET" else {"Idempotency-Key": uuid.uuid4().hex})
-    return retry(f"{method} {path} succeeds", lambda: [request(node, method, f"/v1/data/{path}", body, headers).read()])[0]
+    return send(node, f"{method} {path} succeeds", lambda: request(node, method, f"/v1/data/{path}", body, headers).read())
 
 
 class Keys:
@@ -117,7 +143,7 @@ class Records(Keys):
     def write(self, node, key, count, previous):
         node = copy.copy(node)
         node.headers = node.headers | {"Atoll-Consistency": random.choice(self.levels)}
-        state = write_batch(node, self.name, key, count, retry)
+        state = write_batch(node, self.name, key, count, partial(send, node))
         # The older map field names the region of the previous write.
         return state | {row: value for row, value in (previous or {}).items() if row[0] == "map" and row in state}
 
@@ -145,10 +171,10 @@ class Objects(Keys):
 
     def write(self, node, key, count, previous):
         s3, target = node.s3_once, {"Bucket": self.name, "Key": str(key)}
-        found = retry(f"{node.name} reads {target}", lambda: self.read(node, [key]))
+        found = self.read(node, [key])
         check_equal(f"{self.name} on {node.name} before an overwrite", found, {key: previous})
         if previous and (key + count) % 8 == 0:
-            retry(f"{node.name} deletes {target}", lambda: s3.delete_object(**target))
+            send(node, f"{node.name} deletes {target}", lambda: s3.delete_object(**target))
             return None
         size = 5 * MIB + 1000 if key == 100 else self.SIZES[key % 7]
         body = os.urandom(size) if key % 2 else os.urandom(size // 2).hex().encode()
@@ -167,7 +193,7 @@ class Objects(Keys):
             ]
             return s3.complete_multipart_upload(**started, MultipartUpload={"Parts": parts})
 
-        response = retry(f"{node.name} stores {target}", upload)
+        response = send(node, f"{node.name} stores {target}", upload)
         self.uploads.add((str(key), response["ETag"].strip('"')))
         if self.is_locked:
             (error,) = retry(f"{node.name} responds", lambda: [error_of(s3.delete_object, **target, VersionId=response["VersionId"])])
@@ -182,7 +208,7 @@ class Objects(Keys):
                 return None
             return hashlib.sha256(found["Body"].read()).hexdigest()
 
-        return {key: digest(key) for key in keys}
+        return {key: send(node, f"{node.name} reads {self.name}/{key}", partial(digest, key)) for key in keys}
 
 
 class Contention:
@@ -206,7 +232,7 @@ class Contention:
         cart = f"carts/registers/{node.name}"
         call(node, "PUT", cart, {"tea": (count := len(self.sales))})
         call(node, "PUT", cart, {"jam": count}, {"Atoll-Context": "-"})
-        retry(f"{node.name} merges the cart", lambda: node.get(f"/v1/data/{cart}") == {"tea": count, "jam": count})
+        retry(f"{node.name} merges the cart", lambda: json.loads(call(node, "GET", cart)) == {"tea": count, "jam": count})
 
     def verify(self, nodes):
         for node in nodes:

@@ -130,19 +130,18 @@ stop_node() {
   wait "${node_pids[$1]}" || true
 }
 
-# wait_until_ready NODE...: waits for the readiness probe, as a load balancer would.
+# wait_until_ready NODE...: waits for the readiness probe.
 wait_until_ready() {
   local node
   for node in "$@"; do eventually curl -fsSk "$(endpoint_of "$node")/health/ready"; done
 }
 
-# Starts every node in regions.toml, and waits until all are ready.
+# Starts every node in regions.toml, and waits until a load balancer would use all of them.
 start_cluster() {
   local nodes node
   nodes=$(sed -n '/^\[\[region.node\]\]/ { n; s/^id = "\(.*\)"/\1/p }' regions.toml)
   for node in $nodes; do start_node "$node"; done
-  # shellcheck disable=SC2086 # node IDs have no spaces
-  wait_until_ready $nodes
+  for node in $nodes; do eventually curl -fsSk "$(endpoint_of "$node")/health/region"; done
 }
 
 # The trace records the commands that ran, for comparison with the commands in running text.

@@ -105,6 +105,15 @@ groups:
           summary: "Data has existed only in {{ $labels.region }} for {{ $value | humanizeDuration }}"
           runbook_url: docs/operations/alerts.md#atolldatainoneregion
 
+      - alert: AtollRegionIsolated
+        # The exposure counts the copies in unreachable regions, which may have been destroyed.
+        expr: max by (region, placement) (atoll_link_up) == 0
+        for: 15m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.region }} has no link to another region, and may have the only copy of its data"
+          runbook_url: docs/operations/alerts.md#atollregionisolated
+
       - alert: AtollLogNearlyFull
         # Half of [replication] log_retention_bytes.
         expr: atoll_log_bytes > 4294967296

@@ -375,6 +375,25 @@ tests:
               summary: Data has existed only in us-east for 20m 0s
               runbook_url: docs/operations/alerts.md#atolldatainoneregion
 
+  - name: isolated region
+    interval: 1m
+    input_series:
+      - series: atoll_link_up{region="us-east", peer="eu-west"}
+        values: "0+0x30"
+      - series: atoll_link_up{region="us-east", peer="ap-south"}
+        values: "1+0x30"
+      - series: atoll_link_up{region="us-east", peer="eu-west", placement="west"}
+        values: "0+0x30"
+    alert_rule_test:
+      - {eval_time: 14m, alertname: AtollRegionIsolated, exp_alerts: []}
+      - eval_time: 20m
+        alertname: AtollRegionIsolated
+        exp_alerts:
+          - exp_labels: {severity: page, region: us-east, placement: west}
+            exp_annotations:
+              summary: us-east has no link to another region, and may have the only copy of its data
+              runbook_url: docs/operations/alerts.md#atollregionisolated
+
   - name: backup missing chunks
     interval: 1m
     input_series:

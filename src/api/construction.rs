@@ -174,6 +174,8 @@ impl EngineApiParts<'_> {
     }
 
     fn s3_api(&self, settings: &Arc<ApiSettings>, security: &Arc<Security>) -> S3Api {
+        let access_logs = AccessLogBuffer::new(&self.config.objects, Arc::clone(&self.state.counters));
+        access_logs.restore(self.state.database.store.as_ref());
         S3Api {
             engines: Arc::clone(&self.engines),
             scope: self.state.scope.clone(),
@@ -212,7 +214,8 @@ impl EngineApiParts<'_> {
                 sources: Mutex::default(),
                 known_erasures: Mutex::default(),
             },
-            access_logs: AccessLogBuffer::new(&self.config.objects, Arc::clone(&self.state.counters)),
+            access_logs,
+            committer: Arc::clone(&self.state.database.committer),
             tracer: Arc::clone(&self.state.tracer),
             observer: Arc::clone(&self.observer),
             settings_store: Arc::clone(&self.coordinator.settings_store),

@@ -58,7 +58,7 @@ impl EngineApi {
         self.native.region_header.clone()
     }
 
-    /// Starts the worker that delivers S3 server access logs.
+    /// Starts the workers that store and deliver S3 server access logs.
     pub fn start_access_logs(&self, supervisor: &Supervisor) {
         delivery::start(Arc::clone(&self.s3), supervisor);
     }

@@ -6,6 +6,7 @@ pub use crate::peer_http::server::ArrivalPath;
 pub use crate::query::QueryParams;
 pub use crate::reveals::Reveals;
 pub use crate::s3::access_log::configuration::AccessLogConfig;
+pub use crate::s3::access_log::journal::AccessLogEntry;
 pub use crate::s3::protocol::headers::{NAME_ENCODE_SET, http_date};
 pub use crate::s3::protocol::xml::from_xml;
 pub use crate::s3::request::call::{Authorized, Call};

@@ -31,6 +31,7 @@ pub(super) const TEXT_FORMATS: &[&str] = &[
 pub(super) fn sample() -> Sampler {
     let mut sampler = Sampler::default();
     sampler.add::<atoll_api::internals::AccessLogConfig>();
+    sampler.add::<atoll_api::internals::AccessLogEntry>();
     sampler.add::<atoll_api::internals::Approved>();
     sampler.add::<atoll_auth::audit::AuditCall>();
     sampler.add::<atoll_auth::oidc::Refresh>();

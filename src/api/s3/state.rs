@@ -12,6 +12,7 @@ use atoll_coordinator::routing::{ClusterRegions, PlacementRouter};
 use atoll_objects::Objects;
 use atoll_objects::chunks::ChunkReplicator;
 use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::store::Committer;
 use atoll_runtime::env::{ClusterClock, Entropy};
 use atoll_runtime::telemetry::Tracer;
 use atoll_services::access::KmsKeys;
@@ -47,6 +48,7 @@ pub struct S3Api {
     pub lookups: RemoteLookups,
     pub objects: Objects,
     pub access_logs: AccessLogBuffer,
+    pub(crate) committer: Arc<dyn Committer>,
     pub(crate) imports: ImportContext,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) observer: Arc<dyn RequestObserver>,

@@ -192,12 +192,14 @@ impl StatusReporter {
         }
         let partitions = &self.partitions;
         let changes = partitions.applied_changes();
+        let unavailable = self.peers.unavailable(self.identity.partitions);
         let state = self.chunks.exposure();
         let unmeasured = partitions
             .ids()
             .filter(|partition| !state.measured.contains(partition));
         let mut report = state.report.clone();
         report.is_outdated = state.measured_changes != Some(changes);
+        report.unavailable = unavailable;
         report.unmeasured.insert(placement, unmeasured.collect());
         report
     }

@@ -1,5 +1,6 @@
 //! The region list that this node follows, and the remote regions that it links to.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -11,7 +12,7 @@ use atoll_core::model::cluster::{
     Epoch, HubLayout, MemberState, PeerNode, RegionList, RouteTable, Secondary,
 };
 use atoll_core::model::health::{Condition, Severity, Subject};
-use atoll_core::model::ids::{PartitionId, RegionId};
+use atoll_core::model::ids::{PartitionCount, PartitionId, RegionId};
 use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 
@@ -369,6 +370,22 @@ impl PeerRegions {
     /// Returns whether a region has no responsive node.
     pub fn is_down(&self, peer: &PeerRegion) -> bool {
         !peer.links().iter().any(|link| self.is_responsive(link))
+    }
+
+    /// Returns the regions that have no responsive leader for some partition. Such a region may have
+    /// lost the data that it has acknowledged.
+    pub fn unavailable(&self, partitions: PartitionCount) -> BTreeSet<RegionId> {
+        let is_available = |peer: &PeerRegion| {
+            let responsive = peer.links().iter().filter(|link| self.is_responsive(link));
+            let claims: Vec<_> = responsive.map(|link| link.leads()).collect();
+            partitions
+                .ids()
+                .all(|partition| claims.iter().any(|claim| claim.contains(partition)))
+        };
+        self.iter()
+            .filter(|peer| !is_available(peer))
+            .map(|peer| peer.region())
+            .collect()
     }
 
     /// Returns the size of a majority of all voters, including the local region.

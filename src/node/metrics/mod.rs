@@ -40,7 +40,7 @@ use crate::metrics::consumers::render_consumers;
 use crate::metrics::durability::render_durability;
 use crate::metrics::links::{render_batches, render_caps, render_links, render_regions, render_role};
 use crate::metrics::objects::{
-    render_disks, render_objects, render_packs, render_quarantine, render_reclaimable,
+    render_disks, render_exposure, render_objects, render_packs, render_quarantine, render_reclaimable,
 };
 use crate::metrics::page::{MetricsPage, label};
 use crate::metrics::partitions::{
@@ -159,6 +159,7 @@ impl NodeMetrics {
         render_quarantine(&mut page, &storage.sweeps.report());
         render_reclaimable(&mut page, storage.reclaimable());
         render_disks(&mut page, &handles.shards.disks());
+        render_exposure(&mut page, handles);
         render_objects(
             &mut page,
             &handles.chunks,

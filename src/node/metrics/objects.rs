@@ -1,6 +1,7 @@
 //! Metrics for object data.
 
-use atoll_core::model::cluster::{ExposureReport, TransferBacklog};
+use atoll_cluster::EngineState;
+use atoll_core::model::cluster::TransferBacklog;
 use atoll_core::model::objects::{
     DiskReport, ExpiredKind, QuarantineReport, Reclaimable, StorageTally, TierUsage, UnknownKind,
 };
@@ -16,10 +17,6 @@ pub(crate) fn render_objects(
     counters: &NodeCounters,
     now: Tick,
 ) {
-    render_exposure(page, &chunks.exposure().report);
-    let measured = chunks.exposure().measured.len() as u64;
-    page.help("Partitions that this node's exposure metrics cover completely")
-        .gauge("exposure_measured_partitions", measured);
     let stored = chunks.stored().usage();
     page.help("Object chunks stored on this node")
         .gauge("chunks_stored", stored.chunks);
@@ -78,7 +75,10 @@ pub(crate) fn render_objects(
 }
 
 /// Renders the exposure of the partitions that this node leads.
-fn render_exposure(page: &mut MetricsPage, report: &ExposureReport) {
+pub(crate) fn render_exposure(page: &mut MetricsPage, engine: &EngineState) {
+    let is_verified = engine.peers.unavailable(engine.identity.partitions).is_empty();
+    let state = engine.chunks.exposure();
+    let report = &state.report;
     let by_direction = |value: fn(TransferBacklog) -> f64| {
         [("outgoing", report.outgoing), ("incoming", report.incoming)]
             .map(|(name, backlog)| (label("direction", name), value(backlog)))
@@ -102,6 +102,9 @@ fn render_exposure(page: &mut MetricsPage, report: &ExposureReport) {
             "exposure_catch_up_seconds",
             by_direction(|backlog| backlog.catch_up_ms().map_or(f64::NAN, |ms| ms as f64 / 1000.0)),
         );
+    let measured = if is_verified { state.measured.len() } else { 0 };
+    page.help("Partitions that this node's exposure metrics cover completely; 0 while another region is unavailable")
+        .gauge("exposure_measured_partitions", measured as u64);
 }
 
 /// Renders this node's share of the region's totals. The sum over all nodes is the region's total.

@@ -1,5 +1,6 @@
 //! Health reports, metrics, traces and worker status.
 
+mod exposure;
 mod health;
 pub(crate) mod metrics;
 mod traces;

@@ -1,5 +1,6 @@
 //! Durability and recovery after crashes, disk failures and restores.
 
+mod access_logs;
 mod corruption;
 mod crashes;
 mod disks;

@@ -112,6 +112,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("objects/lifecycle", Worker, false, Nothing),
     ("objects/orphaned-uploads", Worker, false, Nothing),
     ("objects/scrubber", Worker, false, Nothing),
+    ("objects/access-log-journal", Worker, false, Nothing),
     ("objects/access-logs", Worker, false, Nothing),
     ("objects/imports", Worker, false, Nothing),
     ("packs/catalog-sharder", Worker, false, Nothing),

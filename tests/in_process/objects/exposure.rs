@@ -8,6 +8,7 @@ use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::limits::{CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX};
 use atoll_core::model::objects::object::ChunkId;
 use atoll_runtime::env::IsUsed;
+use serde_json::json;
 
 use crate::cluster::placed_features::{BUCKET_IN_EU, with_auth_key};
 use crate::harness::objects::content;
@@ -43,6 +44,27 @@ async fn wait_for_bytes(node: &ClusterNode, direction: &str, size: usize) {
     .await;
 }
 
+async fn wait_for_unavailable(node: &ClusterNode, regions: &[&str]) {
+    wait_until(&format!("{regions:?} are unavailable"), async || {
+        let status = node.request_ok("GET /v1/cluster/status", "").await.json();
+        let exposure = &status["exposure"];
+        check(exposure["unavailable_regions"] == json!(regions), exposure)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn region_without_a_quorum_makes_the_exposure_unverified() {
+    let mut cluster = TestCluster::two_regions().start().await;
+    wait_for_unavailable(cluster.node("us-1"), &[]).await;
+    cluster.stop_node("eu-1").await;
+    wait_for_unavailable(cluster.node("us-1"), &[]).await;
+    cluster.stop_node("eu-2").await;
+    wait_for_unavailable(cluster.node("us-1"), &["eu"]).await;
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_region_reports_its_exposure_after_a_restart() {
     let mut cluster = TestCluster::single_node()
@@ -64,6 +86,7 @@ async fn isolated_region_reports_its_exposure_after_a_restart() {
     for (key, status) in [("old", "COMPLETED"), ("new", "PENDING"), ("inline", "PENDING")] {
         assert_eq!(status_of(us, key).await, status, "{key}");
     }
+    wait_for_unavailable(us, &["eu"]).await;
     cluster.stop().await;
 }
 
@@ -220,6 +243,7 @@ async fn hub_counts_as_the_second_region_on_every_node_of_a_spoke() {
     for node in eu {
         until(async || status_of(node, "a").await == "COMPLETED").await;
         wait_for_bytes(node, "outgoing", 0).await;
+        wait_for_unavailable(node, &[]).await;
     }
     cluster.stop().await;
 }

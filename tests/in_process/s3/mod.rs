@@ -1,5 +1,6 @@
 //! Tests of the S3 API.
 
+mod access_logs;
 mod acl;
 mod audit;
 mod bindings;

@@ -156,6 +156,17 @@ def residency(outsider, member):
     return marker
 
 
+def crash(cluster, node, source, target):
+    """Kills a node that has an undelivered record."""
+    request = node.s3.head_bucket(Bucket=source)["ResponseMetadata"]["RequestId"]
+    # A response does not wait for its record to be written.
+    until("the record is written", lambda: any(request.encode() in path.read_bytes() for path in node.data.glob("**/db/*.log")))
+    node.process.kill()
+    node.process.wait(60)
+    cluster.start_node(node)
+    wait_for(cluster.nodes[0].s3, target, id=request)
+
+
 @case
 def access_logs(sandbox):
     def prepare(cluster):
@@ -196,6 +207,9 @@ def access_logs(sandbox):
             cluster.start_node(node)
             until(f"{node.name} is connected", node.is_connected)
         wait_for(nodes[0].s3, "logs", key=node.name, status="200")
+    note("crashes")
+    crash(cluster, nodes[2], "photos", "logs")
+    crash(cluster, nodes[-1], "scans", "scan-logs")
     cluster.kill_all()
     hits = forensics.search([path for node in nodes[:3] for path in (node.data, node.log)], [marker, "COPY.OBJECT_GET"])
     check(hits["COPY.OBJECT_GET"] and not hits[marker], f"unexpected files outside the placement: {hits}")

@@ -411,15 +411,21 @@ function exposure(regions) {
   const pending = (direction) => (region) => {
     const data = region[direction];
     if (!data || (!data.bytes && region.unmeasured_partitions)) return badge("unknown");
-    if (!data.bytes) return muted("None");
+    const unavailable = (direction === "outgoing" && region.unavailable_regions) || [];
+    const unverified = unavailable.length > 0 && [
+      badge("unverified", "warn"),
+      muted(` Cannot confirm the copies in ${unavailable.join(", ")}`),
+    ];
+    if (!data.bytes) return unverified || muted("None");
     const stalled = data.oldest_ms < 15_000 ? "measuring the rate" : "no progress";
     const progress =
       data.catch_up_ms === null
         ? stalled
         : `${bytes(data.bytes_per_second)}/s, ${duration(data.catch_up_ms)} left`;
     return [
-      h("strong", region.unmeasured_partitions ? "At least " : "", bytes(data.bytes)),
+      h("strong", region.unmeasured_partitions || unverified ? "At least " : "", bytes(data.bytes)),
       muted(` oldest ${duration(data.oldest_ms)}, ${progress}`),
+      unverified && h("", unverified),
     ];
   };
   return table(

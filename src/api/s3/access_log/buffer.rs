@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use atoll_core::config::ObjectsOptions;
 use atoll_core::model::ids::Tenant;
+use atoll_runtime::env::store::Store;
 use atoll_runtime::telemetry::{AccessLogCounts, NodeCounters};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::s3::access_log::configuration::{AccessLogSource, AccessLogTarget};
+use crate::s3::access_log::journal::{AccessLogEntry, AccessLogJournal};
 
 /// Maximum size of one tenant's undelivered records: about 40,000 typical records.
 const TENANT_BYTES_MAX: usize = 16 << 20;
@@ -32,8 +35,8 @@ pub(super) enum BatchSelection {
 }
 
 /// Identifies the records that can share a log object.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct AccessLogStream {
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AccessLogStream {
     pub(super) target: AccessLogTarget,
     /// `OWNER/REGION/BUCKET/` for partitioned keys.
     pub(super) partition: Option<String>,
@@ -43,14 +46,54 @@ pub(super) struct AccessLogStream {
 
 /// The records of a future log object.
 pub(super) struct AccessLogBatch {
+    /// The batch's ID in the journal, or `None` if the batch was opened below feature level 3.
+    pub(super) id: Option<u64>,
     pub(super) stream: AccessLogStream,
     /// Lines by source bucket. The target's policy can accept some sources and reject others.
     pub(super) lines: BTreeMap<AccessLogSource, String>,
     pub(super) records: u64,
     bytes: usize,
+    /// Time of the first record, or of the restart that restored the batch.
     pub(super) opened: Instant,
     /// The object's key, which all attempts share so that a retry cannot duplicate records.
     pub(super) key: OnceLock<String>,
+}
+
+impl AccessLogBatch {
+    fn new(id: Option<u64>, stream: AccessLogStream) -> Self {
+        Self {
+            id,
+            stream,
+            lines: BTreeMap::new(),
+            records: 0,
+            bytes: 0,
+            opened: Instant::now(),
+            key: OnceLock::new(),
+        }
+    }
+
+    /// Rebuilds a batch from its journal entries. Returns `None` if it has no stream or no records.
+    fn from_entries(id: u64, entries: Vec<AccessLogEntry>) -> Option<Self> {
+        let mut entries = entries.into_iter();
+        let AccessLogEntry::Stream(stream) = entries.next()? else {
+            return None;
+        };
+        let mut batch = Self::new(Some(id), stream);
+        for entry in entries {
+            match entry {
+                AccessLogEntry::Stream(_) => return None,
+                AccessLogEntry::Record { source, line } => batch.push(source, &line),
+                AccessLogEntry::Key(key) => batch.key = OnceLock::from(key),
+            }
+        }
+        (batch.records > 0).then_some(batch)
+    }
+
+    fn push(&mut self, source: AccessLogSource, line: &str) {
+        self.lines.entry(source).or_default().push_str(line);
+        self.records += 1;
+        self.bytes += line.len();
+    }
 }
 
 #[derive(Default)]
@@ -73,6 +116,7 @@ pub struct AccessLogBuffer {
     object_bytes: usize,
     counters: Arc<NodeCounters>,
     state: Mutex<State>,
+    pub(super) journal: AccessLogJournal,
     /// Notified when a batch is opened or becomes full.
     changed: Notify,
     /// Held during a delivery round, so that the final flush does not repeat the worker's writes.
@@ -86,8 +130,26 @@ impl AccessLogBuffer {
             object_bytes: options.access_log_bytes,
             counters,
             state: Mutex::default(),
+            journal: AccessLogJournal::default(),
             changed: Notify::new(),
             delivering: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Adds the batches that were undelivered when the engine last stopped. They are due at once.
+    pub(crate) fn restore(&self, store: &dyn Store) {
+        let stored = AccessLogJournal::load(store);
+        let State { tenants, bytes } = &mut *self.state.lock();
+        for (id, entries) in stored {
+            let Some(batch) = AccessLogBatch::from_entries(id, entries) else {
+                self.journal.remove(id);
+                continue;
+            };
+            let tenant = tenants.entry(batch.stream.target.bucket.tenant()).or_default();
+            *bytes += batch.bytes;
+            tenant.bytes += batch.bytes;
+            tenant.sealed.push((Instant::now(), Arc::new(batch)));
+            self.changed.notify_one();
         }
     }
 
@@ -95,8 +157,15 @@ impl AccessLogBuffer {
         &self.counters.access_logs
     }
 
-    /// Appends a line, or drops it if the tenant's buffer is full.
-    pub(super) fn push(&self, stream: &AccessLogStream, source: AccessLogSource, line: &str) {
+    /// Appends a line, or drops it if the tenant's buffer is full. `new_id` returns the
+    /// [`AccessLogBatch::id`] of a new batch.
+    pub(super) fn push(
+        &self,
+        stream: &AccessLogStream,
+        source: AccessLogSource,
+        line: &str,
+        new_id: impl FnOnce() -> Option<u64>,
+    ) {
         let State { tenants, bytes } = &mut *self.state.lock();
         let tenant = tenants.entry(source.bucket.tenant()).or_default();
         let limit = if *bytes < SHARED_BYTES_MAX {
@@ -112,18 +181,18 @@ impl AccessLogBuffer {
         tenant.bytes += line.len();
         let batch = tenant.open.entry(stream.clone()).or_insert_with(|| {
             self.changed.notify_one();
-            AccessLogBatch {
-                stream: stream.clone(),
-                lines: BTreeMap::new(),
-                records: 0,
-                bytes: 0,
-                opened: Instant::now(),
-                key: OnceLock::new(),
+            let id = new_id();
+            if let Some(id) = id {
+                self.journal.append(id, 0, AccessLogEntry::Stream(stream.clone()));
             }
+            AccessLogBatch::new(id, stream.clone())
         });
-        batch.lines.entry(source).or_default().push_str(line);
-        batch.records += 1;
-        batch.bytes += line.len();
+        batch.push(source.clone(), line);
+        if let Some(id) = batch.id {
+            let line = line.to_owned();
+            self.journal
+                .append(id, batch.records, AccessLogEntry::Record { source, line });
+        }
         if batch.bytes >= self.object_bytes
             && let Some(full) = tenant.open.remove(stream)
         {
@@ -164,6 +233,9 @@ impl AccessLogBuffer {
         if let Some(due) = retry_at {
             tenant.sealed.push((due, Arc::clone(batch)));
             return;
+        }
+        if let Some(id) = batch.id {
+            self.journal.remove(id);
         }
         *bytes -= batch.bytes;
         tenant.bytes -= batch.bytes;
@@ -217,7 +289,7 @@ mod tests {
             date: None,
         };
         let owner = String::new();
-        buffer.push(&stream, AccessLogSource { bucket, owner }, line);
+        buffer.push(&stream, AccessLogSource { bucket, owner }, line, || None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -52,8 +52,8 @@ pub(super) struct AccessLogTarget {
 }
 
 /// A logged bucket, as the target's policy identifies it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct AccessLogSource {
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AccessLogSource {
     pub(super) bucket: Namespace,
     pub(super) owner: String,
 }

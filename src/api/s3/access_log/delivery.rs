@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::model::RequestError;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::objects::bucket::{Bucket, Versioning};
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::objects::{Cause, EventType, Notification};
+use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use atoll_core::model::security::Principal;
 use atoll_core::model::time::WallTime;
@@ -23,6 +25,7 @@ use futures_util::stream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::s3::access_log::buffer::{AccessLogBatch, AccessLogStream, BatchSelection};
+use crate::s3::access_log::journal;
 use crate::s3::objects::encryption::Protection;
 use crate::s3::protocol::checksums::{Algorithm, BodyHasher};
 use crate::s3::state::S3Api;
@@ -36,16 +39,20 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const BATCH_AGE_MAX: Duration = Duration::from_secs(2 * 3600);
 /// Maximum duration of the flush at shutdown. Leadership transfers need the rest of the time.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum wait for the journal after that flush. Only a stalled disk takes this long.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Starts the worker that delivers the batches as they become due.
+/// Starts the workers that store the batches, and deliver them as they become due.
 pub(crate) fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
+    journal::start(Arc::clone(&api), supervisor);
     let schedule = Schedule::every(IDLE_INTERVAL);
     supervisor.spawn_worker(Spec::new("access-logs"), schedule, move || Deliverer {
         api: Arc::clone(&api),
     });
 }
 
-/// Delivers all buffered records before the engine stops. Gives up at the first failure.
+/// Delivers all buffered records before the engine stops. Gives up at the first failure, and leaves
+/// the remaining records in the journal.
 pub(crate) async fn flush(api: &S3Api, deadline: Instant) {
     let has_records = || api.access_logs.next_due().is_some();
     let flushing = async {
@@ -57,8 +64,11 @@ pub(crate) async fn flush(api: &S3Api, deadline: Instant) {
         }
     };
     let _ = timeout_at(deadline.min(Instant::now() + FLUSH_TIMEOUT), flushing).await;
+    let saving = api.access_logs.journal.save(api.committer.as_ref());
+    let saved = timeout_at(deadline.min(Instant::now() + SAVE_TIMEOUT), saving).await;
     if has_records() {
-        tracing::warn!(node = %api.identity.node, "discarded access log records that could not be delivered before stopping");
+        let is_stored = matches!(saved, Ok(Ok(()))) && api.peers.levels.active() >= FeatureLevel::V3;
+        tracing::warn!(node = %api.identity.node, is_stored, "failed to deliver all access log records before stopping; stored records are delivered after the next start");
     }
 }
 
@@ -128,11 +138,33 @@ async fn deliver(api: &S3Api, batch: &AccessLogBatch) -> Result<u64, RequestErro
     let text: String = accepted.map(|(_, lines)| lines.as_str()).collect();
     let records = text.lines().count() as u64;
     let new_key = || object_key(&batch.stream, api.clock.now(), api.entropy.next_u64());
-    match Key::new(batch.key.get_or_init(new_key)) {
-        Ok(key) if records > 0 => put(api, (&target.bucket, &settings), key, text.into()).await?,
+    let key = match Key::new(batch.key.get_or_init(new_key)) {
+        Ok(key) if records > 0 => key,
         _ => return Ok(0),
+    };
+    if let Some(id) = batch.id {
+        // Other nodes can store the object while this disk is full. Delivering it without a stored
+        // key risks a duplicate after a crash, whereas waiting risks the records.
+        let journal = &api.access_logs.journal;
+        let _ = journal.seal(api.committer.as_ref(), id, key.as_str()).await;
     }
+    let idempotency = batch.id.map(|_| idempotency(&target.bucket, &key));
+    put(api, (&target.bucket, &settings), key, text.into(), idempotency).await?;
     Ok(records)
+}
+
+/// Returns the implicit idempotency key of a log object, which requires feature level 3. A repeated
+/// delivery then adds neither a version nor a notification.
+fn idempotency(bucket: &Namespace, key: &Key) -> Idempotency {
+    let fingerprint = Fingerprint::from_parts(&[b"access log", key.as_str().as_bytes()]);
+    Idempotency {
+        scope: IdempotencyScope {
+            namespace: bucket.clone(),
+            key: IdempotencyKey::implicit(fingerprint),
+        },
+        fingerprint,
+        pin_to: None,
+    }
 }
 
 /// Returns the key of a log object that is delivered at `now`, in the format of S3.
@@ -153,6 +185,7 @@ async fn put(
     (bucket, settings): (&Namespace, &Bucket),
     key: Key,
     body: Bytes,
+    idempotency: Option<Idempotency>,
 ) -> Result<(), RequestError> {
     // The buffer already limits the memory in use, and the flush runs after admission has stopped.
     let admission = api.admitter.admit_unlimited()?;
@@ -203,6 +236,7 @@ async fn put(
     // The revision rejects the write if the bucket was re-created or its policy has changed.
     let action = Action::Write(Transaction {
         bucket: Some(settings.revision()),
+        idempotency,
         ..Transaction::single(write)
     });
     let request = Request {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::PolicyBudget;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::objects::bucket::{Bucket, LOCATION};
 use atoll_core::model::security::policy::{AccessRequest, ConditionKey};
@@ -105,7 +106,9 @@ impl<'a> LoggedBucket<'a> {
             bucket: self.name,
             owner: owner.clone(),
         };
-        self.api.access_logs.push(&stream, source, &line);
+        let api = self.api;
+        let new_id = || (api.peers.levels.active() >= FeatureLevel::V3).then(|| api.entropy.next_u64());
+        api.access_logs.push(&stream, source, &line, new_id);
     }
 }
 

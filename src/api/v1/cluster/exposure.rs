@@ -27,6 +27,7 @@ pub(super) fn describe(report: &ExposureReport) -> Exposure {
         incoming: describe_backlog(report.incoming),
         unmeasured_partitions,
         is_current: !report.is_outdated && unmeasured_partitions == 0,
+        unavailable_regions: report.unavailable.iter().map(ToString::to_string).collect(),
     }
 }
 

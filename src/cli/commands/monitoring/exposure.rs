@@ -26,6 +26,14 @@ pub(crate) fn lines(region: &str, exposure: &Exposure) -> Vec<String> {
             ));
         }
     }
+    if !exposure.unavailable_regions.is_empty() {
+        let unavailable = exposure.unavailable_regions.join(", ");
+        lines.push(format!(
+            " {region}: the exposure is unverified: data that was replicated only to {} may now exist \
+             only in this region",
+            text::escape(&unavailable)
+        ));
+    }
     if exposure.unmeasured_partitions > 0 {
         let partitions = text::plural(exposure.unmeasured_partitions as u64, "partition");
         lines.push(format!(
@@ -78,13 +86,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_current_measurement_reports_safety() {
-        for (is_current, expected) in [(true, "no data"), (false, "may exist")] {
+    fn only_a_current_and_verified_measurement_reports_safety() {
+        for (is_current, unavailable, expected) in [
+            (true, None, "no data"),
+            (false, None, "may exist"),
+            (true, Some("eu"), "unverified"),
+        ] {
             let exposure = Exposure {
                 outgoing: PendingData::default(),
                 incoming: PendingData::default(),
                 unmeasured_partitions: 0,
                 is_current,
+                unavailable_regions: unavailable.map(str::to_owned).into_iter().collect(),
             };
             assert!(lines_during_outage("us", &exposure)[0].contains(expected));
         }

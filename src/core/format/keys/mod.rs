@@ -1,5 +1,6 @@
 //! Typed storage keys, one module per key family. All key encoding and decoding happens here.
 
+mod access_log;
 mod chunk_queues;
 pub mod chunks;
 pub mod confidential;
@@ -25,6 +26,7 @@ mod usage;
 
 use crate::format::codec::DecodeError;
 
+pub use access_log::AccessLogKey;
 pub use chunk_queues::ChunkQueue;
 pub use conflict_log::ConflictLogKey;
 pub use exposure::{Unconfirmed, decode_witnesses, encode_witnesses, witnesses_key};

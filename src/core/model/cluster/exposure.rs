@@ -61,6 +61,9 @@ pub struct ExposureReport {
     pub unmeasured: BTreeMap<String, BTreeSet<PartitionId>>,
     /// Whether changes have been applied since the measurement.
     pub is_outdated: bool,
+    /// The regions that may have lost the copies that they have confirmed. The figures count those
+    /// copies, so `outgoing` is a lower bound unless this set is empty (decision 0158).
+    pub unavailable: BTreeSet<RegionId>,
 }
 
 impl ExposureReport {
@@ -76,6 +79,7 @@ impl ExposureReport {
         self.outgoing.merge(other.outgoing);
         self.incoming.merge(other.incoming);
         self.is_outdated |= other.is_outdated;
+        self.unavailable.extend(&other.unavailable);
         for (region, lag_ms) in &other.lag_ms {
             self.raise_lag(*region, *lag_ms);
         }

@@ -314,6 +314,7 @@ mod tests {
                 incoming,
                 unmeasured_partitions: 0,
                 is_current,
+                unavailable_regions: Vec::new(),
             };
             assert_eq!(has_object_data(Some(&measured), missing_chunks), expected);
             assert_eq!(has_object_data(None, missing_chunks), missing_chunks == 0);

@@ -15,6 +15,10 @@ pub struct Exposure {
     pub unmeasured_partitions: usize,
     /// Whether the figures include every change that the region has applied.
     pub is_current: bool,
+    /// Regions that are unreachable, or have a partition without a reachable leader. Their copies
+    /// count but cannot be verified, so `outgoing` is a lower bound unless this list is empty.
+    #[serde(default)]
+    pub unavailable_regions: Vec<String>,
 }
 
 /// Data that is waiting to cross between regions.

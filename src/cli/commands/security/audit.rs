@@ -167,12 +167,15 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<CommandOutcome, C
         Ok(client) => client.audit_heads().await,
         Err(error) => Err(error),
     };
+    let mut failed_checks = Vec::new();
     let heads = heads.unwrap_or_else(|error| {
         let error = text::escape_lines(&error_chain(&error)).into_owned();
-        note(&format!(
-            "cannot fetch the log heads from other nodes, so truncation will not be detected: \
-             {error}; specify a node with --endpoint"
-        ));
+        let message = format!("cannot fetch the log heads, so truncation cannot be detected: {error}");
+        if context.connection.endpoints.is_empty() {
+            note(&format!("{message}; specify a node with --endpoint"));
+        } else {
+            failed_checks.push(message);
+        }
         Vec::new()
     });
     let (data, local_key) = log.locate();
@@ -186,7 +189,13 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<CommandOutcome, C
              specify the file with --auth-key",
         );
     }
-    let report = verify(&data, auth_key.as_ref(), &heads).map_err(|error| input_error(&error))?;
+    let mut report = verify(&data, auth_key.as_ref(), &heads).map_err(|error| input_error(&error))?;
+    // Only the entries name the node, so an empty log cannot be compared with the node's head.
+    if report.lines == 0 && report.findings.is_empty() {
+        let message = "the log has no entries: it was emptied, or the node has not logged anything yet";
+        failed_checks.push(message.to_owned());
+    }
+    report.findings.extend(failed_checks);
     let is_intact = report.findings.is_empty();
     let json = json!({
         "node": report.node, "lines": report.lines, "ok": is_intact,

@@ -3,7 +3,7 @@
 
 mod compare;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_client::admin::digest::Digest;
@@ -120,20 +120,26 @@ impl Report {
     }
 
     /// Withdraws the verdict unless every region has the data of its objects. Digests cover only the
-    /// metadata.
+    /// metadata. As for digests, a region needs a response from only one of its nodes.
     async fn add_object_data(&mut self, nodes: &[SurveyTarget]) {
         let fetch = async |client: &Client, region: Option<&str>| client.status(region).await;
         let mut waiting: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let mut unreachable = BTreeSet::new();
+        let mut responded = BTreeSet::new();
         for NodeQueryResult { endpoint, result, .. } in survey::query_all(nodes, fetch).await {
             let Ok((_, status)) = result else {
-                waiting.entry(endpoint.name()).or_default();
+                unreachable.insert(endpoint.name());
                 continue;
             };
+            responded.insert(status.region.clone());
             let measured = status.exposure.as_ref();
             if !has_object_data(measured, status.missing_chunks) {
                 let lines = measured.map(|measured| exposure::lines(&status.region, measured));
                 waiting.insert(status.region, lines.unwrap_or_default());
             }
+        }
+        for region in unreachable.difference(&responded) {
+            waiting.insert(region.clone(), Vec::new());
         }
         if waiting.is_empty() {
             return;

@@ -34,7 +34,7 @@ use crate::limits;
   pg_dump shop | atoll object put - backups/shop.sql
   atoll object put lock.json state/lock --new        fails if the object exists in any region
 
-To resume an interrupted upload, run the command again. Files and parts that were already uploaded are skipped.")]
+To resume an interrupted upload, run the command again. Parts that were already uploaded are skipped, and so are unchanged files with --recursive.")]
 pub(crate) struct ObjectPutArgs {
     /// Source file, or directory with --recursive; `-` reads stdin
     from: PathBuf,
@@ -83,11 +83,16 @@ pub(super) async fn run(
         let uploading = Box::pin(transfer.put(tokio::io::stdin(), None, &args.to, options));
         return transfer.run(stream::once(uploading), context).await;
     }
-    let files = if args.recursive {
-        files_in(&args.from, &into_prefix(args.to))?
-    } else {
-        vec![file(&args.from, args.to)?]
-    };
+    if !args.recursive {
+        // A matching checksum does not show that the object's data still exists, and uploading a
+        // file again is the way to repair a lost object.
+        let local = file(&args.from, args.to)?;
+        let transfer = &Transfer::new(s3, args.requests.requests, TransferSize::Known);
+        transfer.progress.add_expected(local.size);
+        let uploading = Box::pin(transfer.send_file(&local, options));
+        return transfer.run(stream::once(uploading), context).await;
+    }
+    let files = files_in(&args.from, &into_prefix(args.to))?;
     let transfer = &Transfer::new(s3, args.requests.requests, TransferSize::Known);
     transfer
         .progress
@@ -133,6 +138,14 @@ impl Transfer<'_> {
             self.progress.add(file.size);
             return Ok(TransferredObject::unchanged(&file.object, file.size));
         }
+        self.send_file(file, options).await
+    }
+
+    async fn send_file(
+        &self,
+        file: &LocalFile,
+        options: &ObjectOptions,
+    ) -> Result<TransferredObject, CliError> {
         let source = File::open(&file.path)
             .await
             .map_err(|source| CliError::file("open", &file.path, source))?;

@@ -377,13 +377,14 @@ async fn chunk_needed_by_another_node_is_not_collected() {
     };
     set_needed(true);
     let collector = old.object_layer().garbage_collector(Duration::ZERO);
-    let now = old.now();
+    // Each pass needs the current time, because the first pass records its time with the chunk.
+    let collect = async || collector.collect_once(old.now()).await.unwrap();
     // The first pass finds that the chunk is unreferenced on this node.
     for _ in 0..3 {
-        assert_eq!(collector.collect_once(now).await.unwrap(), 0);
+        assert_eq!(collect().await, 0);
     }
     set_needed(false);
     chunks.quarantine.expire_all();
-    until(async || collector.collect_once(now).await.unwrap() == 1).await;
+    until(async || collect().await == 1).await;
     cluster.stop().await;
 }

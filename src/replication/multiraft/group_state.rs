@@ -45,8 +45,10 @@ pub(super) struct GroupRecoveryState {
     pub(super) is_finished: bool,
     /// The node rejects candidates whose log ends before this position.
     pub(super) required_log: Option<LogPosition>,
-    /// When `required_log` first blocked a vote in the current election.
+    /// When `required_log` first blocked a vote since the last check of that log.
     pub(super) blocked_since: Option<Tick>,
+    /// Time since which every check has found that only a missing voter can have `required_log`.
+    pub(super) missing_since: Option<Tick>,
 }
 
 /// Per-group state kept outside openraft.
@@ -157,6 +159,7 @@ impl GroupState {
     pub(super) fn on_leader_known(&mut self) {
         self.candidacy.on_leader_elected();
         self.recovery.blocked_since = None;
+        self.recovery.missing_since = None;
     }
 
     /// Clears the state that ends with an openraft instance. Returns whether this node was the

@@ -10,8 +10,8 @@ use atoll_cluster::state::{Continuity, NodeTable};
 use atoll_core::format::group::{GroupRequest, GroupResponse, NodeRaftReport};
 use atoll_core::inject_bug;
 use atoll_core::model::consensus::{
-    GroupId, MemberId, REGION_GROUP, REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin,
-    ReplicaReport, TORN_LOG_TIMEOUT_MS,
+    GroupId, MISSING_VOTER_TIMEOUT_MS, MemberId, REGION_GROUP, REPORT_TIMEOUT_MS, REQUIRED_LOG_CHECK_MS,
+    RecoverySurvey, Rejoin, ReplicaReport, RequiredLogStatus,
 };
 use atoll_core::model::ids::{Incarnation, NodeId};
 use atoll_core::model::time::Tick;
@@ -77,12 +77,14 @@ impl RecoverySurveyor {
         while !pending.is_empty() {
             retrier.pause().await;
             let mut reachable = BTreeSet::new();
+            let mut responsive = BTreeSet::new();
             let queries = self.next_queries(&mut pending);
             for node in self
                 .collect_reports(queries, &pending.keys().copied().collect())
                 .await
             {
                 reachable.extend(node.reachable);
+                responsive.insert(node.member.node);
                 for (id, report) in node.replicas {
                     if let Some(group) = pending.get_mut(&id) {
                         group.survey.insert(node.member, report);
@@ -93,7 +95,7 @@ impl RecoverySurveyor {
                 let RejoinDecision {
                     rejoin,
                     starts_incarnation,
-                } = self.decide(*id, group, &reachable)?;
+                } = self.decide(*id, group, &reachable, &responsive)?;
                 let id = *id;
                 let rejoined = self.rejoin(id, rejoin);
                 Some(async move { rejoined.await.then_some((id, starts_incarnation)) })
@@ -169,25 +171,50 @@ impl RecoverySurveyor {
         queries
     }
 
-    /// Drops the requirement that a candidate must have the longest log reported during recovery,
-    /// because no such candidate has been elected. Committed entries in that log may be lost, so
-    /// the group moves to a new incarnation.
-    pub(super) async fn abandon_required_log(self: Arc<Self>, raft: Group) {
+    /// Surveys a group in which no candidate has the longest log reported during recovery. If that
+    /// log is gone, lowers the requirement to the longest remaining log. Committed entries may then
+    /// be lost, so the group moves to a new incarnation (decision 0161).
+    pub(super) async fn check_required_log(self: Arc<Self>, raft: Group) {
         let group = raft.id();
-        let Some(report) = self.replica_report(group).await else {
-            return;
-        };
         let mut survey = RecoverySurvey::new(self.consensus.local_id);
-        survey.insert(self.consensus.local_id, report);
+        for node in self.survey(&BTreeSet::from([group])).await {
+            for (_, report) in node.replicas {
+                survey.insert(node.member, report);
+            }
+        }
+        // The new incarnation must follow every incarnation that this node has used.
+        if !survey.has_local_report() || !self.is_required_log_lost(group, &survey) {
+            return;
+        }
         let rejoin = Rejoin {
-            required_log: None,
+            required_log: survey.longest_candidate_log(),
             ..self.start_incarnation(&survey)
         };
         if self.rejoin(group, rejoin).await {
             tracing::warn!(
                 region = %self.consensus.region, %group,
-                "starting a new incarnation: the node with the longest Raft log has not been elected"
+                "starting a new incarnation: no responding voter can be elected with the longest Raft log"
             );
+        }
+    }
+
+    /// Records the result of a check, and returns whether to stop waiting for the required log.
+    fn is_required_log_lost(&self, group: GroupId, survey: &RecoverySurvey) -> bool {
+        let now = self.consensus.now();
+        let mut state = self.consensus.lock();
+        let Some(group) = state.group_mut(group) else {
+            return false;
+        };
+        match survey.status_of(group.recovery.required_log) {
+            RequiredLogStatus::Keep => {
+                group.recovery.missing_since = None;
+                false
+            }
+            RequiredLogStatus::Missing => {
+                let since = *group.recovery.missing_since.get_or_insert(now);
+                now.millis_since(since) >= MISSING_VOTER_TIMEOUT_MS
+            }
+            RequiredLogStatus::Lost => true,
         }
     }
 
@@ -222,6 +249,7 @@ impl RecoverySurveyor {
         id: GroupId,
         group: &mut Pending,
         reachable: &BTreeSet<NodeId>,
+        responsive: &BTreeSet<NodeId>,
     ) -> Option<RejoinDecision> {
         if group.is_partial {
             return Some(RejoinDecision {
@@ -241,11 +269,22 @@ impl RecoverySurveyor {
         let now = self.consensus.now();
         let waited_ms = now.millis_since(*group.quorum_at.get_or_insert(now));
         let is_suspect = self.continuity.is_suspect() && !self.forces_new_incarnation;
-        if is_suspect && waited_ms < TORN_LOG_TIMEOUT_MS && group.survey.missing_voters().next().is_some() {
-            return None;
-        }
-        let is_reachable = |voter: MemberId| reachable.contains(&voter.node);
-        if waited_ms < REPORT_TIMEOUT_MS && group.survey.missing_voters().any(is_reachable) {
+        let timeout_ms = |voter: MemberId| {
+            let is_reachable = reachable.contains(&voter.node);
+            // A node that sends heartbeats but does not respond is probably only slow.
+            if is_suspect || (is_reachable && !responsive.contains(&voter.node)) {
+                MISSING_VOTER_TIMEOUT_MS
+            } else if is_reachable {
+                REPORT_TIMEOUT_MS
+            } else {
+                0
+            }
+        };
+        if group
+            .survey
+            .missing_voters()
+            .any(|voter| waited_ms < timeout_ms(voter))
+        {
             return None;
         }
         Some(RejoinDecision {
@@ -286,16 +325,15 @@ impl RecoverySurveyor {
         group.recovery = GroupRecoveryState {
             is_finished: true,
             required_log: rejoin.required_log,
-            blocked_since: None,
+            ..GroupRecoveryState::default()
         };
         true
     }
 
-    /// Returns the groups that have been leaderless for too long because no candidate's log reaches
-    /// the position required by recovery.
+    /// Returns the groups that are due for [`Self::check_required_log`].
     pub(super) fn blocked_groups(&self) -> Vec<Group> {
         let now = self.consensus.now();
-        let is_overdue = |since: Tick| now.millis_since(since) >= REQUIRED_LOG_TIMEOUT_MS;
+        let is_overdue = |since: Tick| now.millis_since(since) >= REQUIRED_LOG_CHECK_MS;
         let mut state = self.consensus.lock();
         let mut blocked = BTreeSet::new();
         for group in state.groups_mut() {

@@ -290,7 +290,8 @@ impl State {
         let mut due = Vec::new();
         for group in &mut self.groups {
             // Most groups of a large region have no replica on this node.
-            if !group.has_membership() && group.recovery.blocked_since.is_none() {
+            let is_blocked = group.recovery.blocked_since.is_some() || group.recovery.missing_since.is_some();
+            if !group.has_membership() && !is_blocked {
                 group.on_leader_known();
                 continue;
             }

@@ -71,7 +71,7 @@ impl Worker for Ticker {
             }
         }
         for raft in self.surveyor.blocked_groups() {
-            let step = Arc::clone(&self.surveyor).abandon_required_log(raft.clone());
+            let step = Arc::clone(&self.surveyor).check_required_log(raft.clone());
             spawn_step(activity, raft, step);
         }
         for raft in self.elections.groups_to_confirm() {

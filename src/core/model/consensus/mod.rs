@@ -66,8 +66,8 @@ pub use pacing::{HEARTBEAT_PAUSE_MS_MAX, gossip_neighbors, heartbeat_pause_ms};
 pub use proposals::{OpenProposal, ProposalId, ProposalResolution, takes_effect};
 pub use raft::{RaftIndex, RaftNodeId, Term};
 pub use recovery::{
-    LogPosition, REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin, ReplicaReport,
-    TORN_LOG_TIMEOUT_MS, are_on_different_branches,
+    LogPosition, MISSING_VOTER_TIMEOUT_MS, REPORT_TIMEOUT_MS, REQUIRED_LOG_CHECK_MS, RecoverySurvey, Rejoin,
+    ReplicaReport, RequiredLogStatus, are_on_different_branches,
 };
 pub use voters::Voters;
 pub use votes::VoterLeases;

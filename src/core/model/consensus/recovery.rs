@@ -22,19 +22,18 @@ use crate::model::consensus::membership::Members;
 use crate::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
 use crate::model::ids::{Incarnation, NodeId};
 
-/// Maximum time that a recovering node waits for the remaining reachable voters to report their
-/// Raft state, once a majority has reported.
+/// Maximum time that a recovering node waits for a voter that responds without a report, once a
+/// majority has reported. The voter's replica is starting or has stopped.
 pub const REPORT_TIMEOUT_MS: u64 = 5000;
 
-/// Maximum time that a node with a torn write-ahead log waits for unreachable voters before it
-/// starts a new incarnation. A new leader would overwrite the acknowledged entries that only such a
-/// voter has stored but not applied. Covers the boot of a machine after a power failure.
-pub const TORN_LOG_TIMEOUT_MS: u64 = 60_000;
+/// Maximum time that a node waits for a voter that does not respond, if there is a sign that the
+/// voter has acknowledged entries that no other node has. A new leader would overwrite the voter's
+/// unapplied entries. Covers an overload, and the boot of a machine after a power failure.
+pub const MISSING_VOTER_TIMEOUT_MS: u64 = 60_000;
 
-/// Maximum time that this node keeps a group leaderless by rejecting candidates whose logs are
-/// shorter than a log reported during recovery. The limit is needed because the node with the
-/// longer log may have failed since.
-pub const REQUIRED_LOG_TIMEOUT_MS: u64 = 5000;
+/// Time for which a node rejects candidates, because their logs are shorter than a log reported
+/// during recovery, before it checks whether a voter still has that log. Covers a normal election.
+pub const REQUIRED_LOG_CHECK_MS: u64 = 5000;
 
 /// A Raft log ID. The ordering matches Raft's rule for deciding which of two logs is more up to
 /// date.
@@ -104,6 +103,17 @@ pub struct Rejoin {
     pub required_log: Option<LogPosition>,
 }
 
+/// The result of checking whether a candidate with the required log can still be elected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequiredLogStatus {
+    /// A voter can be elected with that log, or there is no quorum for any candidate.
+    Keep,
+    /// Only a voter that has not reported can have that log.
+    Missing,
+    /// All voters have reported, and none can be elected with that log.
+    Lost,
+}
+
 /// The Raft state that a recovering node has collected from the replicas of one group, including
 /// its own replica.
 #[derive(Debug)]
@@ -156,6 +166,34 @@ impl RecoverySurvey {
     pub fn missing_voters(&self) -> impl Iterator<Item = MemberId> {
         let voters = self.voters().iter().flatten().copied();
         voters.filter(|voter| !self.reports.contains_key(voter))
+    }
+
+    /// Returns whether the survey includes this node's own replica.
+    #[must_use]
+    pub fn has_local_report(&self) -> bool {
+        self.reports.contains_key(&self.local)
+    }
+
+    /// Returns the end of the longest log among the reporting voters that may campaign.
+    #[must_use]
+    pub fn longest_candidate_log(&self) -> Option<LogPosition> {
+        let candidates = self.reports.iter().filter(|(member, report)| {
+            let is_voter = report.voters.iter().any(|voters| voters.contains(member));
+            is_voter && !report.is_ahead_of_log && report.last_log >= report.dropped_log
+        });
+        candidates.filter_map(|(_, report)| report.last_log).max()
+    }
+
+    /// Checks whether a voter can still be elected with a log that reaches `required`.
+    #[must_use]
+    pub fn status_of(&self, required: Option<LogPosition>) -> RequiredLogStatus {
+        if !self.has_quorum() || self.longest_candidate_log() >= required {
+            RequiredLogStatus::Keep
+        } else if self.missing_voters().next().is_some() {
+            RequiredLogStatus::Missing
+        } else {
+            RequiredLogStatus::Lost
+        }
     }
 
     /// Returns the nodes whose reports [`Self::rejoin_under`] needs, as far as they are known.
@@ -314,6 +352,34 @@ mod tests {
         let longest = Some(position(7, 9));
         assert_eq!(survey.rejoin().unwrap().required_log, longest);
         assert_eq!(survey.start_incarnation(NOW, 0).required_log, longest);
+    }
+
+    #[test]
+    fn required_log_is_lost_only_if_no_voter_can_be_elected_with_it() {
+        let intact = report("a b c", 9, true);
+        let mut diverged = intact.clone();
+        diverged.exclude_from_quorum();
+        let ahead_of_log = ReplicaReport {
+            is_ahead_of_log: true,
+            ..intact.clone()
+        };
+        let required = Some(position(7, 9));
+        for (holder, expected) in [
+            (Some(intact), RequiredLogStatus::Keep),
+            (None, RequiredLogStatus::Missing),
+            (Some(report("a b c", 4, true)), RequiredLogStatus::Lost),
+            (Some(report("a c", 9, true)), RequiredLogStatus::Lost),
+            (Some(diverged), RequiredLogStatus::Lost),
+            (Some(ahead_of_log), RequiredLogStatus::Lost),
+        ] {
+            let mut survey = survey("a b c", &[], &[]);
+            assert_eq!(survey.status_of(required), RequiredLogStatus::Keep, "no quorum");
+            survey.insert(member("c"), report("a b c", 5, true));
+            if let Some(holder) = holder {
+                survey.insert(member("b"), holder);
+            }
+            assert_eq!(survey.status_of(required), expected, "{survey:?}");
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use atoll_core::model::objects::object::{is_version, owning_version};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::records::change::{Change, Commit};
-use atoll_core::model::records::rows::{Collection, Delta, Row};
+use atoll_core::model::records::rows::{Collection, Row};
 use atoll_core::model::records::{RecordType, RowId};
 use atoll_core::model::services::{ChangeId, Effect, Event, Resolution, Selector, Value};
 use atoll_core::model::time::WallTime;
@@ -322,7 +322,7 @@ impl PageBuilder<'_> {
             record: record.clone(),
             sub_key,
         };
-        let removes_ttl = matches!(delta, Delta::Drop(_)) && resolution == Some(Resolution::Purged);
+        let removes_ttl = delta.replaces_collection() && resolution == Some(Resolution::Purged);
         let value = match (Effect::of(delta, meta.version()), resolution) {
             _ if commit.changes[index].is_redacted() => None,
             _ if !can_have_value(&row) => return Ok(None),

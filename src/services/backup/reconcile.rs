@@ -3,7 +3,7 @@
 //! Only differences are written, so repeating an interrupted restore continues it. In a versioned
 //! bucket, versions that were written after the restore point remain as noncurrent versions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_cluster::metadata::kms_keys;
@@ -19,6 +19,7 @@ use atoll_core::model::request::{Action, Operation, Query};
 use atoll_core::model::results::{ObjectView, QueryResult};
 use atoll_core::model::services::restore::{are_equivalent, transactions};
 use atoll_core::model::services::{Event, Selector, Value};
+use atoll_core::model::time::WallTime;
 use atoll_objects::delegation::{TASKS_PER_NODE, TaskKind};
 use atoll_replication::partition::events;
 use atoll_replication::partition::reading::LiveRowReader;
@@ -43,6 +44,9 @@ use crate::jobs::{JobProgressTracker, RowOutcome};
 const WRITES_IN_FLIGHT: usize = 512;
 /// The column family of the image in which the rows that need no write are marked.
 const UNCHANGED_ROWS_FAMILY: Family = Family::Staging;
+
+/// The expiration times of collections in the image.
+type CollectionTtls = BTreeMap<RecordId, WallTime>;
 
 /// Live rows, grouped by their relation to the image.
 #[derive(Default)]
@@ -300,7 +304,7 @@ impl<'a> Reconciler<'a> {
         for event in &mut extra {
             event.value = None;
         }
-        self.write_all(extra).await
+        self.write_all(extra, &CollectionTtls::new()).await
     }
 
     fn keeps_live_rows(&self) -> bool {
@@ -318,7 +322,7 @@ impl<'a> Reconciler<'a> {
             self.mark_or_delete(page).await?;
         }
         let mut pages = self.wanted_pages();
-        let mut collection_ttls = Vec::new();
+        let mut collection_ttls = CollectionTtls::new();
         while let Some(page) = pages.try_next().await? {
             let bytes = page
                 .iter()
@@ -326,14 +330,16 @@ impl<'a> Reconciler<'a> {
                 .map(size_of_data)
                 .sum();
             Box::pin(self.check_kms_keys(&page)).await?;
-            let is_ttl = |event: &&Event| matches!(event.value, Some(Value::CollectionTtl { .. }));
-            collection_ttls.extend(page.iter().filter(is_ttl).cloned());
+            // A TTL precedes the members of its collection, which can continue from the last page.
+            if let Some(first) = page.first() {
+                collection_ttls.retain(|record, _| *record == first.row.record);
+            }
+            collection_ttls.extend(page.iter().filter_map(|event| match event.value {
+                Some(Value::CollectionTtl { expires_at }) => Some((event.row.record.clone(), expires_at)),
+                _ => None,
+            }));
             let changed = self.without_unchanged(page).await?;
-            let written: BTreeSet<RecordId> = changed.iter().map(|event| event.row.record.clone()).collect();
-            self.write_all(changed).await?;
-            self.repeat_ttls(&collection_ttls, &written).await?;
-            // Only the last collection can continue on the next page.
-            collection_ttls.drain(..collection_ttls.len().saturating_sub(1));
+            self.write_all(changed, &collection_ttls).await?;
             self.progress.advance(bytes);
         }
         let has_versions = self
@@ -493,7 +499,7 @@ impl<'a> Reconciler<'a> {
         Ok(changed)
     }
 
-    async fn write_all(&self, events: Vec<Event>) -> Result<(), BackupError> {
+    async fn write_all(&self, events: Vec<Event>, ttls: &CollectionTtls) -> Result<(), BackupError> {
         let (uploads, records): (Vec<_>, Vec<_>) = events.iter().partition(|event| has_chunks(event));
         let concurrency = self
             .restore
@@ -503,7 +509,7 @@ impl<'a> Reconciler<'a> {
         for (events, in_flight) in [(records, WRITES_IN_FLIGHT), (uploads, concurrency)] {
             let writes: Vec<_> = events
                 .into_iter()
-                .map(|event| self.write_and_count(event))
+                .map(|event| self.write_and_count(event, ttls.get(&event.row.record).copied()))
                 .collect();
             stream::iter(writes)
                 .buffer_unordered(in_flight)
@@ -513,26 +519,11 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
-    /// Sets the TTLs of the `written` collections again. A member that is written to an empty or
-    /// expired collection removes the TTL.
-    async fn repeat_ttls(&self, ttls: &[Event], written: &BTreeSet<RecordId>) -> Result<(), BackupError> {
-        let writes: Vec<_> = ttls
-            .iter()
-            .filter(|ttl| written.contains(&ttl.row.record) && !self.is_erased(&ttl.row))
-            .map(|ttl| async {
-                match retry(self.progress, || self.write(ttl)).await {
-                    Ok(()) => Ok(()),
-                    failed => self.count_result(RowOutcome::Written, &ttl.row, failed),
-                }
-            })
-            .collect();
-        stream::iter(writes)
-            .buffer_unordered(WRITES_IN_FLIGHT)
-            .try_collect()
-            .await
-    }
-
-    async fn write_and_count(&self, event: &Event) -> Result<(), BackupError> {
+    async fn write_and_count(
+        &self,
+        event: &Event,
+        collection_ttl: Option<WallTime>,
+    ) -> Result<(), BackupError> {
         if self.is_erased(&event.row) {
             self.count(RowOutcome::SkippedErased, &event.row.record);
             return Ok(());
@@ -545,7 +536,7 @@ impl<'a> Reconciler<'a> {
         self.count_result(
             outcome,
             &event.row,
-            retry(self.progress, || self.write(event)).await,
+            retry(self.progress, || self.write(event, collection_ttl)).await,
         )
     }
 
@@ -585,7 +576,7 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Gives a row the value in `event`. Idempotent.
-    async fn write(&self, event: &Event) -> Result<(), BackupError> {
+    async fn write(&self, event: &Event, collection_ttl: Option<WallTime>) -> Result<(), BackupError> {
         let key = &event.row.record.key;
         if let Some(Value::Object(object)) = &event.value {
             // Caches compare modification times, so the time of a live object must not decrease.
@@ -596,7 +587,7 @@ impl<'a> Reconciler<'a> {
             };
             return Box::pin(self.writer().write_object(self.restore, key, object, mode)).await;
         }
-        for writes in transactions(&self.destination, event) {
+        for writes in transactions(&self.destination, event, collection_ttl) {
             self.writer().commit(writes).await?;
         }
         self.progress.add_bytes(size_of_data(event));

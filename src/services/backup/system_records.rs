@@ -218,7 +218,7 @@ impl Restore<'_> {
     /// Writes the record of an access key or of a revocation list, with all its siblings.
     pub(super) async fn restore_access_key(&self, event: &Event) -> Result<(), BackupError> {
         let iam = &self.backups.iam;
-        for writes in transactions(&Namespace::iam(), event) {
+        for writes in transactions(&Namespace::iam(), event, None) {
             if let Err(rejected) = iam.try_write_all(writes, RETRY_TIME).await? {
                 let reason = format!("cannot write {}: {}", event.row.record, rejected.rejection);
                 return Err(BackupError::Rejected(reason));

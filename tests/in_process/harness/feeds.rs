@@ -33,6 +33,7 @@ impl Replica {
                 ("checkpoint", _) => text("cursor").clone_into(&mut self.cursor),
                 (_, "put") => drop(self.rows.insert(row, value.cloned().unwrap_or_default())),
                 (_, "delete") => drop(self.rows.remove(&row)),
+                (_, "expire") => {}
                 _ => panic!("unexpected event: {event}"),
             }
         }

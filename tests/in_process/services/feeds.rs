@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_runtime::env::format_wall_time;
 use axum::body::Body;
 use axum::http::Request;
@@ -200,4 +201,70 @@ async fn named_consumer_retains_the_log_up_to_the_limit() {
     sleep(Duration::from_secs(60)).await;
     let response = node.api(&format!("{CHANGES}&consumer=index"), &[], "").await;
     response.problem_containing(410, "cursor_expired", "snapshot");
+}
+
+/// Returns two regions that have the member `a` in the set `k`, and are partitioned.
+async fn partitioned_with_set() -> TestCluster {
+    let builder = TestCluster::builder().region("eu", 1).region("us", 1);
+    let cluster = builder.partitions(1).start().await;
+    for node in cluster.nodes() {
+        until(async || node.handles().peers.levels.active() >= FeatureLevel::V3).await;
+    }
+    cluster[0].write("PUT /v1/data/shop/sets/k/a", "").await;
+    cluster.converge().await;
+    cluster[1].set_partitioned("eu", true).await;
+    cluster
+}
+
+async fn expire_set(node: &ClusterNode) {
+    node.write("PATCH /v1/data/shop/sets/k", r#"{"ttl_seconds": 1}"#)
+        .await;
+    until(async || node.api("GET /v1/data/shop/sets/k/a", &[], "").await.status == 404).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_has_the_expired_members_that_another_region_has_extended() {
+    let cluster = partitioned_with_set().await;
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
+    eu.write("PATCH /v1/data/shop/sets/k", r#"{"ttl_seconds": 3600}"#)
+        .await;
+    expire_set(us).await;
+    let mut replica = Replica::default();
+    let snapshot = replica.catch_up(us, "shop").await;
+    // The TTL precedes the members, so that a consumer can hide them.
+    assert_eq!(snapshot[0]["op"], "expire");
+    let expired_at = snapshot[0]["expires_at"].as_str().unwrap();
+
+    us.set_partitioned("eu", false).await;
+    cluster.converge().await;
+    let events = replica.catch_up(us, "shop").await;
+    assert!(events.last().unwrap()["expires_at"].as_str().unwrap() > expired_at);
+    assert_eq!(Vec::from_iter(replica.rows.keys()), ["set/k/a"]);
+    assert_eq!(replica.rows, eu.rows("shop").await);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recreated_collection_removes_a_concurrent_ttl_from_the_feed() {
+    let cluster = partitioned_with_set().await;
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
+    let mut replicas = [Replica::default(), Replica::default()];
+    for (replica, node) in replicas.iter_mut().zip([eu, us]) {
+        replica.catch_up(node, "shop").await;
+    }
+    expire_set(us).await;
+    eu.write("DELETE /v1/data/shop/sets/k", "").await;
+    eu.write("PUT /v1/data/shop/sets/k/b", "").await;
+    let is_expire = |event: &&Value| event["op"] == "expire";
+    let events = replicas[0].catch_up(eu, "shop").await;
+    assert_eq!(events.iter().find(is_expire), None);
+
+    us.set_partitioned("eu", false).await;
+    cluster.converge().await;
+    us.request_ok("GET /v1/data/shop/sets/k/b", "").await;
+    let events = replicas[1].catch_up(us, "shop").await;
+    assert!(events.iter().rfind(is_expire).unwrap()["expires_at"].is_null());
+    cluster.stop().await;
 }

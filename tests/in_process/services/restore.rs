@@ -3,26 +3,33 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
+use atoll_core::format::keys::RowKey;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::ids::SubKey;
 use atoll_core::model::objects::object::ObjectBytes;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::Precondition;
 use atoll_core::model::services::backup::{BackupBatch, BatchKind};
 use atoll_core::model::time::WallTime;
 use atoll_node::NodePorts;
 use atoll_runtime::env::ColdTier;
+use atoll_runtime::env::store::Family;
 use atoll_services::backup::manifest::{Manifest, ROOT, Root};
 use atoll_services::backup::{batch, system_io};
 use atoll_services::internals::Target;
 use atoll_storage::MemoryCold;
-use serde_json::json;
+use futures_util::future::join;
+use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
+use tokio::time::sleep;
 
 use crate::cluster::placed_features::with_auth_key;
 use crate::harness::objects::{content, destination, key, photos, version_of};
-use crate::harness::{ClusterBuilder, ClusterNode, TestCluster, until};
+use crate::harness::{Access, ClusterBuilder, ClusterNode, TestCluster, until};
 use crate::services::backup::{
     READER, WRITER, assert_fails, finish, has_object, large_files, put, run, table,
 };
@@ -499,4 +506,68 @@ async fn cluster_restore_remembers_dropped_tenants() {
     );
     assert!(clone[0].handles().namespaces.is_retired(tenant));
     clone.stop().await;
+}
+
+async fn set_in(node: &ClusterNode, namespace: &str) -> Value {
+    let target = format!("GET /v1/data/{namespace}/sets/k");
+    node.request_ok(&target, "").await.json()
+}
+
+/// Backs up the set `shop/k`, which has the members `a` and `b` and a TTL, and restores it to
+/// `copy/k`.
+async fn copy_set_with_ttl(target: &TempDir) -> TestCluster {
+    let cluster = region(1, target, WRITER).start().await;
+    let node = &cluster[0];
+    wait_for_finalization(node).await;
+    node.write("POST /v1/data/shop/sets/k", r#"{"add": ["a", "b"]}"#)
+        .await;
+    node.write("PATCH /v1/data/shop/sets/k", r#"{"ttl_seconds": 3600}"#)
+        .await;
+    run(node, "create").await;
+    run(node, "restore?namespace=shop&into=copy").await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_members_expire_with_their_collection() {
+    let target = tempdir().unwrap();
+    let cluster = copy_set_with_ttl(&target).await;
+    let node = &cluster[0];
+    let original = set_in(node, "shop").await;
+    assert!(original["expires_at"].is_string());
+    assert_eq!(set_in(node, "copy").await, original);
+
+    // The stored TTL equals the TTL in the backup, but ends with the first write to the empty set.
+    node.write("POST /v1/data/copy/sets/k", r#"{"remove": ["a", "b"]}"#)
+        .await;
+    run(node, "restore?namespace=shop&into=copy").await;
+    assert_eq!(set_in(node, "copy").await, original);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_keeps_a_ttl_that_a_client_changes_after_the_check() {
+    let target = tempdir().unwrap();
+    let cluster = copy_set_with_ttl(&target).await;
+    let node = &cluster[0];
+    node.write("DELETE /v1/data/copy/sets/k/b", "").await;
+    let set = RecordId::new("copy".parse().unwrap(), RecordType::Set, key("k"));
+    let member = set.sub_row(SubKey::new("b").unwrap());
+    let row_key = RowKey::encode(node.partition_of("copy", "k"), &member);
+    let stall = node.disk.stall.block(Access::Get, Family::Rows, &row_key);
+    let remove_ttl = async {
+        stall.wait_until_blocked().await;
+        // The request is queued directly behind the restore's write of the member.
+        let request = node.write("PATCH /v1/data/copy/sets/k", r#"{"ttl_seconds": null}"#);
+        let release = async {
+            sleep(Duration::from_millis(500)).await;
+            drop(stall);
+        };
+        join(request, release).await;
+    };
+    join(run(node, "restore?namespace=shop&into=copy"), remove_ttl).await;
+    let restored = set_in(node, "copy").await;
+    assert_eq!(restored["members"], json!(["a", "b"]));
+    assert_eq!(restored["expires_at"], Value::Null);
+    cluster.stop().await;
 }

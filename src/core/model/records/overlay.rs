@@ -212,15 +212,19 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         let old = needs_undo.then(|| entry.after.clone());
         let row = entry.after.take();
         let before = RowBefore::from_row(row.as_ref());
-        let purged = match (&change.delta, &row) {
-            (Delta::Purge(purge), Some(row)) if purge.removes_value_of(row) => Some(Resolution::Purged),
-            (Delta::Drop(_), Some(Row::Dropped(marker))) if marker.has_ttl() => Some(Resolution::Purged),
-            _ => None,
+        let purges_value = match (&change.delta, &row) {
+            (Delta::Purge(purge), Some(row)) => purge.removes_value_of(row),
+            _ => false,
         };
+        let expiration_before = collection_expiration(row.as_ref());
         let (after, losing_versions) =
             rows::merge(row, &change.delta, change_context).map_err(ApplyError::Mismatch)?;
         let resolution = match change.delta {
-            Delta::Purge(_) | Delta::Drop(_) => purged,
+            Delta::Purge(_) => purges_value.then_some(Resolution::Purged),
+            ref delta if delta.replaces_collection() => {
+                let changes_ttl = collection_expiration(after.as_ref()) != expiration_before;
+                changes_ttl.then_some(Resolution::Purged)
+            }
             // Increments, renewals and TTLs leave the values of other changes in the row.
             Delta::Field(ref delta) if !delta.is_assignment() => None,
             Delta::CollectionTtl(..) => None,
@@ -428,6 +432,14 @@ impl RowBefore {
             counts: PartCounts::for_row(row),
             summary: row.and_then(Row::summary),
         }
+    }
+}
+
+/// Returns the expiration time of a collection, given the row that has no subkey.
+fn collection_expiration(row: Option<&Row>) -> Option<WallTime> {
+    match row? {
+        Row::Dropped(marker) => marker.expiration(),
+        _ => None,
     }
 }
 

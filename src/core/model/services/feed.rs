@@ -61,7 +61,8 @@ pub enum Resolution {
     Lost,
     /// The change and a concurrent change both remain in effect.
     Merged,
-    /// A purge removed a value that had expired, or was dropped or erased, or a drop removed a TTL.
+    /// A purge removed a value that had expired, or was dropped or erased, or a drop or the
+    /// recreation of a collection removed a TTL.
     Purged,
 }
 

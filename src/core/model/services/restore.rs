@@ -9,6 +9,7 @@ use crate::model::records::rows::{Collection, FieldUpdate, TtlTarget};
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::results::ObjectView;
 use crate::model::services::feed::{Event, Value};
+use crate::model::time::WallTime;
 
 /// Maximum number of additions that restore a counter. Three cover a replica's 64-bit total.
 const ADDITIONS_MAX: usize = 3;
@@ -53,8 +54,13 @@ pub fn are_equivalent(one: &Value, other: &Value) -> bool {
 
 /// Returns the transactions that give a row in `namespace` the value in `event`, whatever value the
 /// row has now. Returns none for an object version, whose data must be uploaded first.
+/// `collection_ttl` is the expiration time in the backup of the collection that the row belongs to.
 #[must_use]
-pub fn transactions(namespace: &Namespace, Event { row, value, .. }: &Event) -> Vec<Vec<WriteRequest>> {
+pub fn transactions(
+    namespace: &Namespace,
+    Event { row, value, .. }: &Event,
+    collection_ttl: Option<WallTime>,
+) -> Vec<Vec<WriteRequest>> {
     let write = |operation| {
         WriteRequest::new(
             namespace.clone(),
@@ -119,7 +125,12 @@ pub fn transactions(namespace: &Namespace, Event { row, value, .. }: &Event) -> 
         Some(Value::Flag { enabled, expires_at }) => (Operation::PutFlag { enabled }, expires_at),
         None => (Operation::deleting(row), None),
     };
-    vec![vec![write(operation).expiring_at(expires_at)]]
+    let mut writes = vec![write(operation).expiring_at(expires_at)];
+    if let Some(part) = row.sub_key.clone().filter(|_| collection_ttl.is_some()) {
+        let keep_ttl = Operation::Expire(row.record.record_type, TtlTarget::CollectionStartedBy(part));
+        writes.push(write(keep_ttl).expiring_at(collection_ttl));
+    }
+    vec![writes]
 }
 
 /// Splits the value of a counter into additions. Three additions exceed what one region can add.

@@ -269,7 +269,7 @@ impl Preparation {
                 self.restore_version(workspace, request, id, *hlc, version)
             }
             Operation::Import { import, id, change } => self.import(workspace, request, *import, id, change),
-            Operation::Drop(collection) => self.write_if_stored(workspace, request, Delta::Drop(*collection)),
+            Operation::Drop(collection) => self.drop_collection(workspace, request, *collection),
             Operation::Sweep(purge) => self.sweep(workspace, request, purge),
             Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff),
             Operation::LockObject { id, change } => self.lock_version(workspace, request, id, *change),

@@ -9,6 +9,10 @@
 //! - The purge worker *seals* an expired TTL. Once the seal is causally stable, the worker drops the
 //!   collection, unless an extension has replaced the TTL. A seal also hides the members that it has
 //!   observed, because a restart in another region may have missed them.
+//!
+//! A restart depends on the clock of one request, so it is not final until the purge worker's clock
+//! has also passed the expiration. A collection that is recreated after a drop is exempt from the
+//! TTLs that were concurrent with the drop. Decision 0162 gives the reasons for both rules.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +20,7 @@ use crate::inject_bug;
 use crate::model::causality::{Dot, VersionVector};
 use crate::model::records::change::{ChangeMeta, has_expired, latest_expiration};
 use crate::model::records::rows::{JoinedVectors, PurgeTrigger};
-use crate::model::time::WallTime;
+use crate::model::time::{STEP_MAX, WallTime};
 
 /// A change to the TTL of a collection. Requires feature level 3.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,8 +42,13 @@ pub enum TtlDelta {
     Seal(Gap),
     /// Makes these restarts final.
     Confirm(Vec<Dot>),
-    /// Removes these TTLs and canceled restarts.
+    /// Removes these TTLs, canceled restarts and recorded drops.
     Purge(Vec<Dot>),
+    /// Records the preceding drop until every TTL that is concurrent with it has arrived.
+    RecordDrop,
+    /// Starts a collection without a TTL at this time, after a recorded drop. Equivalent to removing
+    /// the TTL, but feeds report it only if there was a TTL.
+    Recreate(WallTime),
 }
 
 /// The period from the expiration of a collection until a restart or a seal.
@@ -80,12 +89,22 @@ struct Restart {
     is_final: bool,
 }
 
-/// The concurrent TTLs of a collection, and its restarts that have not been swept. Both lists are
+impl Restart {
+    /// Returns whether the collection has yet to expire, which means that the restart was made with
+    /// a fast clock. The margin keeps ordinary clock differences from revealing expired members.
+    fn is_premature(&self, now: WallTime) -> bool {
+        !self.is_final && now.plus(STEP_MAX) < self.gap.from
+    }
+}
+
+/// The concurrent TTLs of a collection, and its restarts that have not been swept. All lists are
 /// sorted by dot. The longest TTL applies.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct CollectionTtl {
     ttls: Vec<Ttl>,
     restarts: Vec<Restart>,
+    /// The dot of each [`TtlDelta::RecordDrop`] that no TTL change has followed.
+    drops: Vec<Dot>,
 }
 
 /// The next step toward removing an expired collection or obsolete entries.
@@ -97,7 +116,11 @@ pub(super) enum TtlPurge {
 
 impl CollectionTtl {
     pub(super) fn is_empty(&self) -> bool {
-        self.ttls.is_empty() && self.restarts.is_empty()
+        !self.has_ttls_or_restarts() && self.drops.is_empty()
+    }
+
+    pub(super) fn has_ttls_or_restarts(&self) -> bool {
+        !self.ttls.is_empty() || !self.restarts.is_empty()
     }
 
     /// Returns whether `ttl` had ended when a concurrent write started a new collection.
@@ -128,8 +151,9 @@ impl CollectionTtl {
     }
 
     /// Returns the causal contexts of the restarts that hide members.
-    pub(super) fn effective_restarts(&self) -> impl Iterator<Item = (Dot, &VersionVector)> {
-        let effective = self.restarts.iter().filter(|restart| !self.is_canceled(restart));
+    pub(super) fn effective_restarts(&self, now: WallTime) -> impl Iterator<Item = (Dot, &VersionVector)> {
+        let is_effective = move |restart: &&Restart| !self.is_canceled(restart) && !restart.is_premature(now);
+        let effective = self.restarts.iter().filter(is_effective);
         effective.map(|restart| (restart.dot, &restart.deps))
     }
 
@@ -153,6 +177,19 @@ impl CollectionTtl {
         let inherited = self.current_ttls().map(|ttl| ttl.since).min();
         let since = inherited.or(restarted_at).unwrap_or_default();
         TtlDelta::Set { since, expires_at }
+    }
+
+    /// Returns the delta that precedes a TTL change if there are premature restarts. They would
+    /// otherwise hide the earlier members when the previous TTL ends.
+    pub(super) fn cancel_premature(&self, now: WallTime) -> Option<TtlDelta> {
+        let premature = self.restarts.iter().filter(|restart| restart.is_premature(now));
+        let dots: Vec<Dot> = premature.map(|restart| restart.dot).collect();
+        (!dots.is_empty()).then_some(TtlDelta::Purge(dots))
+    }
+
+    /// Returns the delta that precedes the first write after a recorded drop, if there is no TTL.
+    pub(super) fn recreate(&self, now: WallTime) -> Option<TtlDelta> {
+        (!self.drops.is_empty() && self.expires_at().is_none()).then_some(TtlDelta::Recreate(now))
     }
 
     /// Returns the period since the collection expired. A collection that has lost its last member
@@ -180,6 +217,17 @@ impl CollectionTtl {
         Some(TtlDelta::Restart { gap, replaces })
     }
 
+    fn replace_observed(&mut self, change: &ChangeMeta<'_>, since: WallTime, expires_at: Option<WallTime>) {
+        self.ttls.retain(|ttl| !change.has_seen(&ttl.dot));
+        self.drops.retain(|dot| !change.has_seen(dot));
+        self.ttls.push(Ttl {
+            dot: change.dot,
+            since,
+            expires_at,
+            sealed_by: None,
+        });
+    }
+
     fn hide_observed(&mut self, change: &ChangeMeta<'_>, gap: Gap, is_seal: bool) {
         self.restarts.push(Restart {
             dot: change.dot,
@@ -193,15 +241,9 @@ impl CollectionTtl {
     pub(super) fn merge(&mut self, delta: &TtlDelta, change: &ChangeMeta<'_>) {
         let dot = change.dot;
         match delta {
-            &TtlDelta::Set { since, expires_at } => {
-                self.ttls.retain(|ttl| !change.has_seen(&ttl.dot));
-                self.ttls.push(Ttl {
-                    dot,
-                    since,
-                    expires_at,
-                    sealed_by: None,
-                });
-            }
+            &TtlDelta::Set { since, expires_at } => self.replace_observed(change, since, expires_at),
+            &TtlDelta::Recreate(since) => self.replace_observed(change, since, None),
+            TtlDelta::RecordDrop => self.drops.push(dot),
             TtlDelta::Restart { gap, replaces } => {
                 self.ttls.retain(|ttl| !change.has_seen(&ttl.dot));
                 self.remove(|dot| replaces.contains(dot) && change.has_seen(dot));
@@ -234,23 +276,27 @@ impl CollectionTtl {
         let local = std::mem::take(self);
         self.ttls = vectors.join(local.ttls, source.ttls, |ttl| ttl.dot);
         self.restarts = vectors.join(local.restarts, source.restarts, |restart| restart.dot);
+        self.drops = vectors.join(local.drops, source.drops, |dot| *dot);
         self.sort();
     }
 
     fn sort(&mut self) {
         self.ttls.sort_by_key(|ttl| ttl.dot);
         self.restarts.sort_by_key(|restart| restart.dot);
+        self.drops.sort_unstable();
     }
 
-    /// Removes the TTLs and restarts whose dots satisfy `is_removed`.
+    /// Removes the TTLs, restarts and recorded drops whose dots satisfy `is_removed`.
     pub(super) fn remove(&mut self, is_removed: impl Fn(&Dot) -> bool) {
         self.ttls.retain(|ttl| !is_removed(&ttl.dot));
         self.restarts.retain(|restart| !is_removed(&restart.dot));
+        self.drops.retain(|dot| !is_removed(dot));
     }
 
     /// Returns the events after which [`Self::plan_purge`] can return a step.
     pub(super) fn purge_triggers(&self) -> Vec<PurgeTrigger> {
         let mut awaited: Vec<Dot> = self.pending_restarts().map(|restart| restart.dot).collect();
+        awaited.extend(&self.drops);
         let mut expiration = None;
         match (self.expires_at(), self.seals()) {
             (None, _) => awaited.extend(self.ttl_removals()),
@@ -293,12 +339,13 @@ impl CollectionTtl {
             .iter()
             .filter(|ttl| is_permanent || self.is_obsolete(ttl));
         let mut obsolete: Vec<Dot> = removable.map(|ttl| ttl.dot).collect();
+        obsolete.extend(self.drops.iter().filter(|dot| stable.covers(dot)));
         let mut confirmed = Vec::new();
         for restart in self.pending_restarts() {
             let is_stable = stable.covers(&restart.dot);
             if self.is_canceled(restart) && (is_stable || is_permanent) {
                 obsolete.push(restart.dot);
-            } else if is_stable {
+            } else if is_stable && restart.gap.from <= now {
                 confirmed.push(restart.dot);
             }
         }

@@ -216,6 +216,16 @@ impl Delta {
         }
     }
 
+    /// Returns whether the delta drops or recreates a collection, which can end its TTL.
+    #[must_use]
+    pub fn replaces_collection(&self) -> bool {
+        match self {
+            Self::Drop(_) => true,
+            Self::CollectionTtl(_, delta) => matches!(**delta, TtlDelta::Recreate(_)),
+            _ => false,
+        }
+    }
+
     /// Returns the approximate size of the delta in a commit, excluding the record ID.
     #[must_use]
     pub fn size_bytes(&self) -> usize {

@@ -101,9 +101,9 @@ impl DropMarker {
     }
 
     /// Returns the causal contexts of the drops and restarts that hide values.
-    fn hiding(&self) -> impl Iterator<Item = (Dot, &VersionVector)> {
+    fn hiding(&self, now: WallTime) -> impl Iterator<Item = (Dot, &VersionVector)> {
         let drops = self.drops.iter().map(|(dot, deps)| (*dot, deps));
-        drops.chain(self.ttl.effective_restarts())
+        drops.chain(self.ttl.effective_restarts(now))
     }
 
     /// Returns the causal contexts of the drops and restarts that cannot be undone.
@@ -114,13 +114,18 @@ impl DropMarker {
 
     /// Returns whether readers must ignore the value that has this dot.
     pub(super) fn hides(&self, value: &Dot, now: WallTime) -> bool {
-        self.has_expired(now) || self.hiding().any(|context| has_observed(context, value))
+        self.has_expired(now) || self.hiding(now).any(|context| has_observed(context, value))
+    }
+
+    /// Returns whether the marker only records drops that have been swept.
+    pub(super) fn is_tombstone(&self) -> bool {
+        self.drops.is_empty() && !self.ttl.has_ttls_or_restarts()
     }
 
     /// Returns whether the marker can hide any value at `now`.
     #[must_use]
     pub fn hides_values(&self, now: WallTime) -> bool {
-        self.has_expired(now) || self.hiding().next().is_some()
+        self.has_expired(now) || self.hiding(now).next().is_some()
     }
 
     /// Returns whether two states of a marker hide the same values. Absent markers hide nothing.
@@ -128,7 +133,7 @@ impl DropMarker {
     pub fn hide_same_values(markers: [Option<&Self>; 2], now: WallTime) -> bool {
         let [one, other] = markers.map(|marker| {
             let has_expired = marker.is_some_and(|marker| marker.has_expired(now));
-            let contexts = marker.into_iter().flat_map(Self::hiding);
+            let contexts = marker.into_iter().flat_map(|marker| marker.hiding(now));
             (has_expired, Vec::from_iter(contexts.map(|(dot, _)| dot)))
         });
         one == other
@@ -149,6 +154,16 @@ impl DropMarker {
         self.ttl.restart(now).map(|restart| self.ttl_delta(restart))
     }
 
+    /// Returns the delta that precedes the first write after a recent drop, if there is no TTL.
+    pub(crate) fn recreate(&self, now: WallTime) -> Option<Delta> {
+        self.ttl.recreate(now).map(|recreate| self.ttl_delta(recreate))
+    }
+
+    /// Returns the delta that cancels the restarts that were made with a fast clock, if any.
+    pub(crate) fn cancel_premature_restarts(&self, now: WallTime) -> Option<Delta> {
+        self.ttl.cancel_premature(now).map(|purge| self.ttl_delta(purge))
+    }
+
     /// Returns the delta that removes the TTLs that `cutoff` covers, if there are any.
     pub(super) fn erase_ttls(&self, cutoff: &VersionVector) -> Option<Delta> {
         let erased: Vec<Dot> = self.ttl.ttl_dots().filter(|dot| cutoff.covers(dot)).collect();
@@ -161,11 +176,10 @@ impl DropMarker {
 
     /// Returns the operation that removes the TTL together with the members, if there is a TTL.
     pub(crate) fn drop_with_ttl(&self) -> Option<Operation> {
-        self.has_ttl().then_some(Operation::Drop(self.collection))
-    }
-
-    pub(crate) fn has_ttl(&self) -> bool {
-        self.ttl.ttl_dots().next().is_some()
+        self.ttl
+            .ttl_dots()
+            .next()
+            .map(|_| Operation::Drop(self.collection))
     }
 
     pub(super) fn purge_triggers(&self) -> Vec<PurgeTrigger> {

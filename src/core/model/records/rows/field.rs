@@ -187,13 +187,9 @@ impl FieldRow {
     /// Returns the time at which the visible value expires, or `None` if it has no TTL.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallTime> {
-        let winner = self.visible().map(FieldVersion::written_by);
-        let renewals = self
-            .versions
-            .iter()
-            .filter(|version| Some(version.written_by()) == winner);
-        let assigned = renewals.map(|version| version.expires_at);
-        let incremented = self.increments.sums().map(|(_, expires_at)| expires_at);
+        let assigned = self.winning_versions().map(|version| version.expires_at);
+        let sums = self.increments.sums();
+        let incremented = sums.map(|(dot, expires_at)| self.effective_expiration(dot, expires_at));
         latest_expiration(assigned.chain(incremented))
     }
 
@@ -326,6 +322,24 @@ impl<V: FieldValue> FieldRow<V> {
         self.versions.last()
     }
 
+    /// Returns the visible value and its concurrent renewals.
+    fn winning_versions(&self) -> impl Iterator<Item = &FieldVersion<V>> {
+        let winner = self.visible().map(FieldVersion::written_by);
+        let versions = self.versions.iter();
+        versions.filter(move |version| Some(version.written_by()) == winner)
+    }
+
+    /// Returns the time at which the value or sum `dot` expires, given its own expiration time. A
+    /// renewal that has lost to an assignment expires with it, so that the old value does not return.
+    fn effective_expiration(&self, dot: Dot, expires_at: Option<WallTime>) -> Option<WallTime> {
+        let is_renewal = |version: &FieldVersion<V>| version.dot == dot && version.original.is_some();
+        if !self.versions.iter().any(is_renewal) {
+            return expires_at;
+        }
+        let limit = latest_expiration(self.winning_versions().map(|version| version.expires_at));
+        expires_at.into_iter().chain(limit).min()
+    }
+
     /// Returns the unquoted entity tag, or `None` if the field is absent. The tag lists the highest
     /// version of each distinct value in descending order, so it also changes when hidden values
     /// change.
@@ -428,7 +442,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
             .iter()
             .map(|version| (version.dot, version.expires_at));
         let all = assigned.chain(self.increments.sums());
-        all.filter_map(|(dot, expires_at)| Some((dot, expires_at?)))
+        all.filter_map(|(dot, expires_at)| Some((dot, self.effective_expiration(dot, expires_at)?)))
             .collect()
     }
 

@@ -20,8 +20,13 @@ use crate::model::records::rows::{JoinedVectors, Number};
 use crate::model::time::WallTime;
 
 /// Maximum number of checkpoints inside a run. A drop of a whole map or sorted set names no totals, so
-/// it is exact only if a checkpoint precedes the increments that were concurrent with it.
-const CHECKPOINTS_MAX: usize = 8;
+/// it misses the increments between the last checkpoint that it has observed and the first increment
+/// that was concurrent with it.
+const CHECKPOINTS_MAX: usize = 16;
+
+/// Number of the latest checkpoints that are all kept. The distance between the earlier checkpoints
+/// grows with their age, so a drop misses an amount in proportion to its delay (decision 0162).
+const CONSECUTIVE_CHECKPOINTS: usize = 8;
 
 /// Maximum number of runs that a replica keeps from before restarts of the collection. A limit is
 /// needed because no restart becomes final while a region is unreachable.
@@ -41,7 +46,7 @@ pub(super) struct Checkpoint {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Run {
     start: Checkpoint,
-    /// The most recent checkpoints between `start` and `end`, in ascending order.
+    /// Some of the checkpoints between `start` and `end`, in ascending order.
     recent: Vec<Checkpoint>,
     end: Checkpoint,
 }
@@ -60,8 +65,20 @@ impl Run {
     fn push(&mut self, end: Checkpoint) {
         self.recent.push(std::mem::replace(&mut self.end, end));
         if self.recent.len() > CHECKPOINTS_MAX {
-            self.recent.remove(0);
+            let earlier = 0..self.recent.len() - CONSECUTIVE_CHECKPOINTS;
+            let least_useful = earlier.min_by_key(|index| self.relative_gap_without(*index));
+            self.recent.remove(least_useful.unwrap_or_default());
         }
+    }
+
+    /// Returns the distance between the neighbors of a checkpoint, in percent of their distance from
+    /// the end of the run. The checkpoint must not be the last in `recent`.
+    fn relative_gap_without(&self, index: usize) -> u64 {
+        let previous = self.recent[..index].last().unwrap_or(&self.start);
+        let next = self.recent[index + 1];
+        let gap = next.seq.saturating_sub(previous.seq);
+        let age = self.end.seq.saturating_sub(next.seq);
+        gap.saturating_mul(100) / age.max(1)
     }
 
     /// Returns the amount of the last increment.

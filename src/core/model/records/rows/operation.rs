@@ -67,6 +67,9 @@ pub enum TtlTarget {
     /// A whole collection, even if it is empty. A restore writes the TTL and the members in any
     /// order.
     RestoredCollection,
+    /// A whole collection, if it has no TTL and no other member than this one. A restore adds this
+    /// change to each write of a member, because the first write to a collection ends its TTL.
+    CollectionStartedBy(SubKey),
 }
 
 /// An operation on one record.
@@ -352,8 +355,8 @@ impl Operation {
         }
     }
 
-    /// Returns the maximum number of changes that the operation can produce, excluding the restart
-    /// of an expired collection.
+    /// Returns the maximum number of changes that the operation can produce, excluding one change
+    /// that maintains the TTL of a collection.
     #[must_use]
     pub fn changes_max(&self) -> usize {
         match self {
@@ -435,7 +438,9 @@ impl Operation {
                 let values: usize = update.set.iter().map(|(_, value)| value.len()).sum();
                 names + values
             }
-            Self::Expire(_, TtlTarget::Part(part)) => part.as_str().len() + CHANGE_BYTES,
+            Self::Expire(_, TtlTarget::Part(part) | TtlTarget::CollectionStartedBy(part)) => {
+                part.as_str().len() + CHANGE_BYTES
+            }
             Self::Release(frontier) => frontier.size_bytes(),
             _ => CHANGE_BYTES,
         }

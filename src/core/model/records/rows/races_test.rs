@@ -556,6 +556,134 @@ fn assignment_over_a_renewed_field_is_no_conflict() {
 }
 
 #[test]
+fn overwritten_value_does_not_return_when_the_assignment_expires() {
+    for kind in [Map, SortedSet] {
+        for extension in [Some(1000), None] {
+            let mut steps = vec![
+                Write(A, put(kind, "m", 1), Some(100)),
+                Heal,
+                Write(A, increment(kind, "m", 10), None),
+                Write(A, expire_part(kind, "m"), extension),
+                Write(B, put(kind, "m", 2), Some(200)),
+            ];
+            let world = check(kind, &steps, &[("m", Some(12))]);
+            let row = visible(&world.replicas[A], &row_id(kind, "m"), world.now_ms);
+            assert_eq!(row.expires_at(), Some(WallTime::from_millis(world.now_ms + 200)));
+            steps.extend([Heal, Wait(200)]);
+            assert_empty_after(check(kind, &steps, &[("m", None)]), 0);
+        }
+    }
+}
+
+#[test]
+fn drop_misses_few_increments_of_a_busy_member() {
+    for (concurrent, missed_max) in [(8, 0), (9, 18), (40, 80)] {
+        let mut steps = vec![Write(B, increment(SortedSet, "m", 1), None); 300];
+        steps.extend([Heal, Write(A, drop_all(SortedSet), None)]);
+        steps.extend(vec![Write(B, increment(SortedSet, "m", 1000), None); concurrent]);
+        let mut world = run(2, ConflictPolicy::Lww, &steps);
+        let score = read(&world, SortedSet, "m").unwrap();
+        assert_eq!(score / 1000, i64::try_from(concurrent).unwrap());
+        assert!(score % 1000 <= missed_max, "{score}");
+        quiesce(&mut world);
+        assert_eq!(read(&world, SortedSet, "m"), Some(score));
+    }
+}
+
+#[test]
+fn recreated_collection_does_not_get_a_ttl_that_was_concurrent_with_the_drop() {
+    for kind in [Set, Map, SortedSet] {
+        // The TTL ends before or after the recreation, and its region may have sealed it.
+        for (before, after) in [(0, 200), (200, 0)] {
+            for sealing in [Wait(0), Maintain(A)] {
+                let steps = [
+                    Write(A, put(kind, "old", 1), None),
+                    Heal,
+                    Write(A, expire(kind), Some(100)),
+                    Write(B, drop_all(kind), None),
+                    Maintain(B),
+                    Wait(before),
+                    Write(B, put(kind, "new", 1), None),
+                    Wait(after),
+                    sealing,
+                ];
+                let world = check(kind, &steps, &[("old", None), ("new", Some(1))]);
+                assert_eq!(world.replicas[B].tables.rows.len(), 1, "{kind:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn ttl_that_is_set_with_each_write_survives_a_concurrent_drop() {
+    let write = |region, name| {
+        [
+            Write(region, put(Map, name, 1), None),
+            Write(region, expire(Map), Some(1000)),
+        ]
+    };
+    for recreates in [false, true] {
+        let mut steps = expiring_collection(Map);
+        steps.extend(write(A, "a"));
+        steps.push(Write(B, drop_all(Map), None));
+        if recreates {
+            steps.extend(write(B, "b"));
+        }
+        let expected = [("old", None), ("a", Some(1)), ("b", recreates.then_some(1))];
+        assert_empty_after(check(Map, &steps, &expected), 1000);
+    }
+}
+
+#[test]
+fn collection_ttl_covers_concurrent_writes_however_late_it_arrives() {
+    let steps = [
+        Write(A, put(Set, "old", 1), None),
+        Heal,
+        Write(A, expire(Set), Some(100)),
+        Wait(200),
+        Write(B, put(Set, "new", 1), None),
+    ];
+    assert_empty_after(check(Set, &steps, &[("old", None), ("new", None)]), 0);
+}
+
+#[test]
+fn write_with_a_fast_clock_does_not_end_a_collection_early() {
+    const HOUR_MS: u64 = 3_600_000;
+    for kind in [Set, Map, SortedSet] {
+        for is_extended in [false, true] {
+            let steps = [
+                Write(A, put(kind, "old", 1), None),
+                Write(A, expire(kind), Some(HOUR_MS)),
+            ];
+            let mut world = run(2, ConflictPolicy::Lww, &steps);
+            let values = |world: &World| ["old", "new"].map(|name| read(world, kind, name));
+            world.now_ms += 24 * HOUR_MS;
+            execute(
+                &mut world,
+                ConflictPolicy::Lww,
+                &[Write(A, put(kind, "new", 1), None)],
+            );
+            assert_eq!(values(&world), [None, Some(1)]);
+
+            // The purge worker never used the fast clock.
+            world.now_ms -= 24 * HOUR_MS;
+            quiesce(&mut world);
+            assert_eq!(values(&world), [Some(1), Some(1)], "{kind:?}");
+            if is_extended {
+                execute(
+                    &mut world,
+                    ConflictPolicy::Lww,
+                    &[Write(A, expire(kind), Some(2 * HOUR_MS))],
+                );
+            }
+            world.now_ms += HOUR_MS;
+            quiesce(&mut world);
+            assert_eq!(values(&world), [is_extended.then_some(1), Some(1)], "{kind:?}");
+        }
+    }
+}
+
+#[test]
 fn erasure_covers_a_counter_whose_ttl_changed_within_the_cutoff() {
     let steps = [
         Write(A, put(Counter, "", 77), None),

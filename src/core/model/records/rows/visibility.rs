@@ -65,11 +65,14 @@ impl Row {
         !self.rules().is_empty() && self.rules().size_bytes().is_some()
     }
 
-    /// Returns whether the row has a value with a TTL or is a drop marker. Such a row can make its
-    /// record smaller than the stored rows suggest.
+    /// Returns whether the row has a value with a TTL, or is a drop marker that can hide values. Such
+    /// a row can make its record smaller than the stored rows suggest.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Dropped(_)) || !self.rules().expirations().is_empty()
+        match self {
+            Self::Dropped(marker) => !marker.is_tombstone(),
+            _ => !self.rules().expirations().is_empty(),
+        }
     }
 
     /// Returns the time at which the visible value of a counter, flag, member or field expires.

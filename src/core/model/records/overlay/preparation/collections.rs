@@ -4,12 +4,13 @@
 use bytes::Bytes;
 
 use super::Preparation;
+use crate::model::cluster::FeatureLevel;
 use crate::model::ids::SubKey;
 use crate::model::records::change::Delta;
 use crate::model::records::overlay::{ApplyError, RowSource, Workspace};
 use crate::model::records::record::{RecordId, RowId};
 use crate::model::records::rows::{
-    Collection, DropMarker, FieldRow, FieldUpdate, FieldWriter, Number, Purge, Row, TtlTarget,
+    Collection, DropMarker, FieldRow, FieldUpdate, FieldWriter, Number, Purge, Row, TtlDelta, TtlTarget,
 };
 use crate::model::request::{Applied, WriteEffect, WriteRejection, WriteRequest};
 
@@ -21,6 +22,14 @@ const HIDDEN_ROWS_MAX: usize = 10_000;
 const HIDDEN_ROWS_PER_WRITE_MAX: usize = 32;
 
 type Prepared<S> = Result<Result<Applied, WriteRejection>, ApplyError<<S as RowSource>::Error>>;
+
+/// The result of searching a collection for a visible member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MemberSearch {
+    Found,
+    NotFound,
+    TooManyHiddenRows,
+}
 
 /// A map field or sorted set member before a change.
 struct FieldState {
@@ -70,8 +79,8 @@ impl Preparation {
         })
     }
 
-    /// Ends a collection that has expired or has lost its last member, so that the following write
-    /// starts a new collection without a TTL.
+    /// Ends a collection that has expired, was dropped or has lost its last member, so that the
+    /// following write starts a new collection without a TTL.
     pub(super) fn restart_if_ended<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
@@ -79,12 +88,30 @@ impl Preparation {
         collection: Collection,
     ) -> Result<(), ApplyError<S::Error>> {
         let marker = Self::marker(workspace, record, collection)?;
-        if let Some(restart) = marker.restart(self.now)
+        if let Some(recreate) = marker.recreate(self.now) {
+            self.push(workspace, record.clone(), recreate)?;
+        } else if let Some(restart) = marker.restart(self.now)
             && !self.has_members(workspace, record, &marker, HIDDEN_ROWS_PER_WRITE_MAX)?
         {
             self.push(workspace, record.clone(), restart)?;
         }
         Ok(())
+    }
+
+    /// Drops a collection, unless it has no rows.
+    pub(super) fn drop_collection<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+        collection: Collection,
+    ) -> Prepared<S> {
+        let dropped = self.write_if_stored(workspace, request, Delta::Drop(collection))?;
+        let has_dropped = dropped.as_ref().is_ok_and(|applied| applied.version.is_some());
+        if has_dropped && self.level >= FeatureLevel::V3 {
+            let delta = Delta::CollectionTtl(collection, Box::new(TtlDelta::RecordDrop));
+            self.push(workspace, request.record(), delta)?;
+        }
+        Ok(dropped)
     }
 
     /// Executes a write to a map or a sorted set. An increment can be rejected after earlier changes
@@ -202,10 +229,29 @@ impl Preparation {
                 self.restart_if_ended(workspace, &record, collection)?;
                 Some(Self::marker(workspace, &record, collection)?.set_ttl(expires_at))
             }
+            (Some(collection), TtlTarget::CollectionStartedBy(part)) => {
+                let marker = Self::marker(workspace, &record, collection)?;
+                // In case of doubt the TTL is set, because the members would otherwise never expire.
+                let is_new = marker.expiration().is_none()
+                    && self.find_member(
+                        workspace,
+                        &record,
+                        &marker,
+                        Some(part),
+                        HIDDEN_ROWS_PER_WRITE_MAX,
+                    )? != MemberSearch::Found;
+                is_new.then(|| marker.set_ttl(expires_at))
+            }
             (Some(collection), TtlTarget::Record) => {
                 let marker = Self::marker(workspace, &record, collection)?;
-                let exists = self.has_members(workspace, &record, &marker, HIDDEN_ROWS_MAX)?;
-                exists.then(|| marker.set_ttl(expires_at))
+                if self.has_members(workspace, &record, &marker, HIDDEN_ROWS_MAX)? {
+                    if let Some(cancellation) = marker.cancel_premature_restarts(self.now) {
+                        self.push(workspace, record.clone(), cancellation)?;
+                    }
+                    Some(Self::marker(workspace, &record, collection)?.set_ttl(expires_at))
+                } else {
+                    None
+                }
             }
             (None, _) => match self.renewal(workspace.row(&record.clone().row())?, request) {
                 Ok(delta) => delta,
@@ -250,29 +296,49 @@ impl Preparation {
         marker: &DropMarker,
         rows_max: usize,
     ) -> Result<bool, S::Error> {
+        Ok(self.find_member(workspace, record, marker, None, rows_max)? != MemberSearch::NotFound)
+    }
+
+    /// Searches the pending changes and up to `rows_max` stored rows for a visible member other than
+    /// `ignored`.
+    fn find_member<S: RowSource>(
+        &self,
+        workspace: &Workspace<'_, S>,
+        record: &RecordId,
+        marker: &DropMarker,
+        ignored: Option<&SubKey>,
+        rows_max: usize,
+    ) -> Result<MemberSearch, S::Error> {
         if marker.has_expired(self.now) {
-            return Ok(false);
+            return Ok(MemberSearch::NotFound);
         }
-        let is_visible = |row: &Row| row.visible_at(self.now, Some(marker)).has_value();
+        let is_match = |part: Option<&SubKey>, row: &Row| {
+            part != ignored && row.visible_at(self.now, Some(marker)).has_value()
+        };
         let pending = workspace.overlay.rows.range(record.clone().row()..);
         let mut pending = pending.take_while(|(id, _)| id.record == *record);
-        if pending.any(|(_, entry)| entry.after.as_ref().is_some_and(is_visible)) {
-            return Ok(true);
+        if pending.any(|(id, entry)| {
+            entry
+                .after
+                .as_ref()
+                .is_some_and(|row| is_match(id.sub_key.as_ref(), row))
+        }) {
+            return Ok(MemberSearch::Found);
         }
         let mut after = None;
         for _ in 0..rows_max {
             let Some((part, row)) = workspace.source.next_row(record, after.as_ref())? else {
-                return Ok(false);
+                return Ok(MemberSearch::NotFound);
             };
             let is_pending = workspace
                 .overlay
                 .rows
                 .contains_key(&record.clone().sub_row(part.clone()));
-            if !is_pending && is_visible(&row) {
-                return Ok(true);
+            if !is_pending && is_match(Some(&part), &row) {
+                return Ok(MemberSearch::Found);
             }
             after = Some(part);
         }
-        Ok(true)
+        Ok(MemberSearch::TooManyHiddenRows)
     }
 }

@@ -8,6 +8,7 @@ mod buckets;
 mod conditions;
 mod copy;
 mod habits;
+mod imports;
 mod integrity;
 mod lifecycle;
 mod multipart;

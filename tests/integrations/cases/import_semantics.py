@@ -182,10 +182,12 @@ def operator_mistakes(sandbox, minio, node):
     mentions(atoll(node, "import", "finish", "busy", status=1), "still changing")
     start(node, minio.url, "busy", "--moved")
     old.create_bucket(Bucket="forgotten")
+    mentions(atoll(node, "import", "finish", status=1), "forgotten", "never imported")
     same(list(json.loads(atoll(node, "import", "finish", "busy", "--json"))["warnings"]), ["forgotten"])
 
     old.delete_object(Bucket="busy", Key="kept")
-    mentions(start(node, minio.url, "busy", "--prune", "--settings", "keep", status=1), "earlier import")
+    mentions(start(node, minio.url, "busy", "--settings", "keep", status=1), "--reimport")
+    mentions(start(node, minio.url, "busy", "--prune", "--reimport", "--settings", "keep", status=1), "without --prune")
     same(read(new, "busy", "kept"), b"")
 
 
@@ -199,7 +201,7 @@ def import_semantics(sandbox):
     for step in (listings, writes, unusual_keys, locks, lifecycle, quota_and_policy):
         note(step.__name__)
         step(minio.s3, connect(other.s3_url, ROOT), other)
-    mentions(start(home, other.s3_url, "plain", "--settings", "keep", status=1), "same bucket")
+    mentions(start(home, other.s3_url, "plain", "--reimport", "--settings", "keep", status=1), "same bucket")
     mentions(start(home, other.s3_url, "small", "--moved", status=1), "Invalid")
     operator_mistakes(sandbox, minio, other)
     return "a second region read, listed, updated and deleted objects that had not arrived"

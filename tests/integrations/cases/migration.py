@@ -159,7 +159,7 @@ def migrate(sandbox, sizes, history):
 
     note("importing, and switching the application")
     atoll(first, "import", "iam", minio.export_iam())
-    note(start(first, gate.url, "--prune", "--no-wait"))
+    note(start(first, gate.url, "--prune", "--max-delete", 1000, "--no-wait"))
     application.switch(last.s3_url)
     application.proceed()
     part = {"Bucket": "photos", "Key": "video", "Range": f"bytes={5 * MIB - 9}-{5 * MIB + 9}"}

@@ -50,7 +50,14 @@ impl ImportAdmin {
         self.catch_up_with_regions(bucket).await?;
         let settings = self.settings(bucket).await?;
         let previous = settings.import();
-        if request.prune && previous.is_none() && settings.has_imported_versions() {
+        let is_reimport = previous.is_none() && request.source.is_some() && settings.has_imported_versions();
+        if is_reimport && !request.reimport {
+            return Err(RequestError::Conflict(format!(
+                "the earlier import into {bucket} has ended, and a new import would bring back the \
+                 objects that clients have deleted in Atoll: to accept that, add --reimport"
+            )));
+        }
+        if is_reimport && request.prune {
             return Err(RequestError::Conflict(format!(
                 "--prune would delete all objects of the earlier import into {bucket} that this source \
                  does not have: start without --prune, which reports their number"
@@ -89,6 +96,7 @@ impl ImportAdmin {
             run_id: api.entropy.next_u64(),
             started_at: now,
             prunes: request.prune || keeps_pruning,
+            max_delete: request.max_delete,
         };
         let document = serde_json::to_string(&import).expect("a struct of strings and numbers is valid JSON");
         set_documents(

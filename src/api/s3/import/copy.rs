@@ -227,8 +227,13 @@ impl<'a> VersionCopy<'a> {
     }
 }
 
-/// Deletes the obsolete versions of a key. A locked version remains, and counts as extra.
-pub(super) async fn prune(importer: &Importer, history: &History) -> Result<ImportCounts, ImportError> {
+/// Deletes the obsolete versions of a key if `may_delete` accepts their number. Locked versions and
+/// other versions that remain count as extra.
+pub(super) async fn prune(
+    importer: &Importer,
+    history: &History,
+    may_delete: impl FnOnce(u64) -> bool,
+) -> Result<ImportCounts, ImportError> {
     let mut counts = ImportCounts::default();
     let Some(key) = Key::new(&history.name)
         .ok()
@@ -254,6 +259,10 @@ pub(super) async fn prune(importer: &Importer, history: &History) -> Result<Impo
             Err(SourceError::Changed) => {}
             Err(error) => return Err(error.into()),
         }
+    }
+    if !may_delete(confirmed.len() as u64) {
+        counts.extra = confirmed.len() as u64;
+        return Ok(counts);
     }
     // Oldest first, so that no older version becomes current.
     while let Some(summary) = confirmed.pop() {

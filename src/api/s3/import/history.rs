@@ -30,6 +30,14 @@ pub(super) struct Pending {
     pub(super) replaces: Option<Hlc>,
 }
 
+impl Pending {
+    /// Returns whether the version would replace a newer copy, as after a rollback of the source.
+    pub(super) fn is_rollback(&self) -> bool {
+        self.replaces
+            .is_some_and(|copy| copy.wall().millis_since(self.version.modified) > 0)
+    }
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     /// The summary that the version has, or will have once it is copied.

@@ -34,6 +34,11 @@ const RETRY: RetryPolicy = RetryPolicy::exponential(Duration::from_millis(250), 
 const CONCURRENT_BUCKETS_MAX: usize = 8;
 /// Number of comparisons after which a run ends although the source keeps changing.
 const VERIFICATIONS_MAX: u8 = 3;
+/// By default, a run prunes at most one version per this number of versions in the source.
+const VERSIONS_PER_DELETE: u64 = 10;
+/// Default limit on the versions that a run prunes in a large bucket, where a rollback of the source
+/// affects only a small share.
+const DELETES_MAX: u64 = 100;
 /// Timeout for one attempt to wait for a region.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -244,12 +249,24 @@ impl Run {
         let mut progress = self.progress.lock();
         progress.counts.total = Some(progress.counts.checked);
         let failed = progress.counts.failed;
+        let extra = progress.counts.extra;
+        let deletes = progress.counts.pruned + extra;
+        let default_limit = DELETES_MAX.min(progress.counts.checked.div_ceil(VERSIONS_PER_DELETE));
+        let limit = self.import.max_delete.unwrap_or(default_limit);
         if failed > 0 {
             progress.state = JobState::Failed;
             progress.message = format!(
                 "{failed} of {} versions could not be imported: keep the source running, fix the \
                  causes, and repeat the import",
                 progress.counts.checked
+            );
+        } else if self.import.prunes && extra > 0 && deletes > limit {
+            let bucket = &self.bucket;
+            progress.state = JobState::Failed;
+            progress.message = format!(
+                "the source no longer has {deletes} of the imported versions, and the limit for deletes \
+                 is {limit}: if the source was emptied or rolled back, keep the copies with `atoll import \
+                 cancel {bucket}`; otherwise run `atoll import repeat --prune --max-delete {deletes} {bucket}`"
             );
         } else if verifications == 0 || (progress.has_changes && verifications < VERIFICATIONS_MAX) {
             progress.start_pass(ImportPhase::Verifying(verifications + 1));

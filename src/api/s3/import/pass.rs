@@ -112,7 +112,7 @@ impl Pass {
             superseded: history.superseded,
             ..ImportCounts::default()
         };
-        let pruned = prune(&self.importer, history).await?;
+        let pruned = prune(&self.importer, history, |count| self.may_delete(count)).await?;
         counts.extra = pruned.extra;
         self.progress.lock().add_changes(&pruned);
         let mut errors = Vec::new();
@@ -131,6 +131,10 @@ impl Pass {
         Ok((counts, errors))
     }
 
+    fn may_delete(&self, count: u64) -> bool {
+        self.importer.import.prunes && self.progress.lock().reserve_deletes(count)
+    }
+
     async fn import_version(&self, name: &str, entry: &Entry) -> Result<ImportCounts, ImportError> {
         let importer = &self.importer;
         let key = Key::new(name).map_err(|error| ImportError::Unusable(error.to_string()))?;
@@ -144,6 +148,7 @@ impl Pass {
         // Listings omit tags and locks, so comparing them costs a request per version.
         let refreshes = importer.import.run > 1 && self.phase == ImportPhase::Copying;
         match &entry.presence {
+            Presence::Pending(pending) if pending.is_rollback() && !self.may_delete(1) => counts.extra = 1,
             Presence::Pending(pending) => {
                 if let Some(counts) = Box::pin(copy.delegate(pending)).await? {
                     return Ok(counts);

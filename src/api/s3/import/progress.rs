@@ -34,6 +34,8 @@ pub struct ImportProgress {
     pub(super) checkpoint: Option<String>,
     /// Whether the current pass has found a difference.
     pub(super) has_changes: bool,
+    /// Number of versions that the current pass may still prune. The previous pass has counted them.
+    pub(super) allowed_deletes: u64,
     pub(super) message: String,
     pub(super) counts: ImportCounts,
     pub(super) failures: Vec<ImportFailure>,
@@ -56,6 +58,7 @@ impl ImportProgress {
             phase: ImportPhase::Copying,
             checkpoint: None,
             has_changes: false,
+            allowed_deletes: 0,
             message: String::new(),
             counts: ImportCounts::default(),
             failures: Vec::new(),
@@ -70,6 +73,17 @@ impl ImportProgress {
         self.counts.updated += changes.updated;
         self.counts.pruned += changes.pruned;
         self.has_changes |= changes.copied + changes.pruned > 0;
+    }
+
+    /// Returns whether the pass may prune `count` versions. Otherwise, they are left to the next pass.
+    pub(super) fn reserve_deletes(&mut self, count: u64) -> bool {
+        let is_allowed = count <= self.allowed_deletes;
+        if is_allowed {
+            self.allowed_deletes -= count;
+        } else {
+            self.has_changes = true;
+        }
+        is_allowed
     }
 
     /// Moves the checkpoint past the next key.
@@ -95,6 +109,7 @@ impl ImportProgress {
         };
         *self = Self {
             phase,
+            allowed_deletes: self.counts.extra,
             counts,
             ..Self::new(self.bucket.clone(), self.run_id)
         };

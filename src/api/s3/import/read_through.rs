@@ -263,7 +263,7 @@ impl ReadThrough {
         }
         for _ in 0..ATTEMPTS_MAX {
             let history = history_of(&self.importer, key.as_str()).await?;
-            prune(&self.importer, &history).await?;
+            prune(&self.importer, &history, |_| true).await?;
             let Some(entry) = history.find(id.map(client_version_id).as_deref()) else {
                 return Ok(());
             };

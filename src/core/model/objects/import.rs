@@ -187,6 +187,8 @@ pub struct BucketImport {
     pub started_at: WallTime,
     /// Whether the run deletes the imported versions that the source no longer has.
     pub prunes: bool,
+    /// Maximum number of versions that the run may prune, if the operator has chosen a limit.
+    pub max_delete: Option<u64>,
 }
 
 impl Bucket {

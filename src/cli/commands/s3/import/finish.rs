@@ -65,8 +65,15 @@ pub(super) async fn run(
         }
     }
     for bucket in omitted {
-        let warning = "found no import of this bucket: check it before you shut down the source";
-        report.warn(&bucket, vec![warning.to_owned()]);
+        if args.selection.buckets.is_empty() {
+            let detail = "the source has this bucket, but it was never imported, so no import was \
+                          finished: import it, or name the buckets to finish";
+            report.record(&bucket, Err(CliError::JobFailed(detail.to_owned())));
+            report.imports.clear();
+        } else {
+            let warning = "found no import of this bucket: check it before you shut down the source";
+            report.warn(&bucket, vec![warning.to_owned()]);
+        }
     }
     detach(report, Detachment::Finish, client, context).await
 }

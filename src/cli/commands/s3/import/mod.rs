@@ -53,6 +53,10 @@ The import runs in the cluster, and continues if this command is interrupted.")]
         /// Delete imported versions that the source no longer has
         #[arg(long)]
         prune: bool,
+        /// Maximum number of versions that this run deletes in a bucket [default: a tenth of the
+        /// source's versions, and at most 100]
+        #[arg(long, value_name = "COUNT", requires = "prune")]
+        max_delete: Option<u64>,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -138,6 +142,7 @@ pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result
         ImportCommand::Repeat {
             selection,
             prune,
+            max_delete,
             wait,
         } => {
             let imports = selection.imports(&client, context).await?;
@@ -146,7 +151,11 @@ pub(crate) async fn run(command: ImportCommand, context: &mut Context) -> Result
                     "there is no import to repeat: run `atoll import start`".to_owned(),
                 ));
             }
-            let start = StartImport { source: None, prune };
+            let start = StartImport {
+                prune,
+                max_delete,
+                ..StartImport::default()
+            };
             for Import { bucket, .. } in imports {
                 report.record(&bucket, start_run(&client, &bucket, &start).await);
             }

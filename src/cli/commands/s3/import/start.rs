@@ -48,9 +48,16 @@ pub(crate) struct StartArgs {
     /// except in a repeated import]
     #[arg(long, value_name = "MODE")]
     settings: Option<SettingsMode>,
-    /// Also apply deletions in the source until `atoll import finish`; do not empty the source earlier
+    /// Also apply deletions in the source until `atoll import finish`
     #[arg(long)]
     prune: bool,
+    /// Maximum number of versions that this run deletes in a bucket [default: a tenth of the
+    /// source's versions, and at most 100]
+    #[arg(long, value_name = "COUNT", requires = "prune")]
+    max_delete: Option<u64>,
+    /// Import buckets again after `finish` or `cancel`, including objects that were deleted in Atoll
+    #[arg(long)]
+    reimport: bool,
     /// Continue existing imports, whose source has moved to this URL
     #[arg(long)]
     moved: bool,
@@ -144,8 +151,7 @@ impl Destination<'_> {
         if self.settings.is_none() && is_empty == Some(false) {
             return Err(CliError::Input(
                 "the bucket already has objects in Atoll, which the source's policy and lifecycle \
-                 rules could expose or delete, and a new import also copies objects that were deleted \
-                 in Atoll: to continue, pass --settings keep or --settings copy"
+                 rules could expose or delete: to continue, pass --settings keep or --settings copy"
                     .to_owned(),
             ));
         }
@@ -245,6 +251,8 @@ pub(super) async fn run(
         let start = StartImport {
             source: Some(source.clone()),
             prune: args.prune,
+            max_delete: args.max_delete,
+            reimport: args.reimport,
         };
         report.record(&name, start_run(admin, &name, &start).await);
     }

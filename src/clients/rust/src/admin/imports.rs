@@ -45,6 +45,13 @@ pub struct StartImport {
     /// runs with the same endpoint.
     #[serde(default)]
     pub prune: bool,
+    /// Maximum number of versions that this run may prune. A run that finds more fails before it
+    /// deletes them. Defaults to a tenth of the source's versions, and at most 100.
+    pub max_delete: Option<u64>,
+    /// Allows a new import into a bucket whose earlier import was finished or canceled. The new
+    /// import also copies the objects that clients have deleted in Atoll.
+    #[serde(default)]
+    pub reimport: bool,
 }
 
 /// The imports that have not been finished.

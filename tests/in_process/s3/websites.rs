@@ -14,7 +14,10 @@ const POLICY: &str = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Act
 
 #[tokio::test(flavor = "multi_thread")]
 async fn websites_serve_only_public_objects_and_ambiguous_hosts_are_rejected() {
-    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let cluster = TestCluster::two_regions()
+        .tables("[public_url]\nhttp = 'http://atoll.test'")
+        .start_with_bucket()
+        .await;
     let us = cluster.node("us-1");
     for (target, body) in [
         ("PUT /music", ""),
@@ -35,6 +38,8 @@ async fn websites_serve_only_public_objects_and_ambiguous_hosts_are_rejected() {
         ("DELETE", "photos.web.localhost", "/public/index.html", 405),
         ("GET", "music.web.localhost", "/photos/public/index.html", 404),
         ("GET", "music.unknown.test", "/photos/public/index.html", 400),
+        ("DELETE", "photos.unknown.test", "/photos/public/index.html", 400),
+        ("DELETE", "missing.atoll.test", "/photos/public/index.html", 400),
         ("GET", "storage.unknown.test", "/photos/public/index.html", 200),
         ("GET", "music:9000", "/photos/public/index.html", 200),
     ] {

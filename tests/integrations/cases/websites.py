@@ -132,10 +132,11 @@ def host_names(node, tenant):
     visit(node, "site.acme.web.localhost", "/", 200, b"of acme")
     visit(node, "WWW.acme.test.:80", "/", 200, b"of acme")
     visit(node, "www.example.test", "/", 200, b"custom")
-    for host in ("storage.test", "minio:9000", "minio.default.svc.cluster.local", "site.example.test"):
+    for host in ("storage.test", "minio:9000", "minio.default.svc.cluster.local"):
         visit(node, host, "/site/docs/index.html", 200, b"docs", content_security_policy="sandbox allow-scripts")
     for host in ("site.s3.unknown.test", "site.minio:9000", "site.localhost"):
         visit(node, host, "/minio/misplaced", 400, b"public_url.s3", method="PUT")
+    visit(node, "minio.example.test", "/minio/misplaced", 400, b"public_url.s3", method="PUT")
     check("Contents" not in node.s3.list_objects_v2(Bucket="minio"), "a virtual-hosted request wrote to the wrong bucket")
 
 

@@ -120,12 +120,12 @@ fn may_be_website(api: &S3Api, bucket: &Namespace) -> bool {
 }
 
 /// Returns the bucket and base domain that an unlisted host would have in a virtual-hosted request.
-fn implied_bucket(host: &str, exists: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
+fn implied_bucket(host: &str, is_plausible: impl Fn(&str, &str) -> bool) -> Option<(&str, &str)> {
     // `SERVICE.NAMESPACE.svc` is the complete name of a Kubernetes service.
     if host.split('.').nth(2) == Some("svc") {
         return None;
     }
-    splits(host).find(|(bucket, _)| exists(bucket))
+    splits(host).find(|(bucket, domain)| is_plausible(bucket, domain))
 }
 
 impl Call {
@@ -162,23 +162,24 @@ impl Call {
         }
     }
 
-    /// Rejects a request whose unlisted host starts with the name of one of the tenant's buckets,
-    /// unless its path selects the same bucket. Both addressing styles produce identical requests,
-    /// so a guess could write to the wrong bucket.
+    /// Rejects a request whose unlisted host starts with the name of one of the tenant's buckets, or
+    /// is a subdomain of a listed host. Both addressing styles produce identical requests, so a guess
+    /// could write to the wrong bucket or key.
     pub(in crate::s3) fn check_addressing(&self, tenant: Option<Tenant>) -> S3Result {
         let Addressing::Unlisted(host) = &self.addressing else {
             return Ok(());
         };
-        let (in_path, _) = self.bucket_and_key();
-        let is_other_bucket = |name: &str| {
-            name != in_path
-                && Namespace::bucket(tenant, name).is_ok_and(|bucket| self.api.scope.has_bucket(&bucket))
+        let is_plausible = |name: &str, domain: &str| {
+            // A single label can also be the namespace of a Kubernetes service.
+            let is_endpoint = domain.contains('.') && self.api.settings.host_names.api_hosts.contains(domain);
+            Namespace::bucket(tenant, name)
+                .is_ok_and(|bucket| is_endpoint || self.api.scope.has_bucket(&bucket))
         };
-        let Some((bucket, domain)) = implied_bucket(host, is_other_bucket) else {
+        let Some((bucket, domain)) = implied_bucket(host, is_plausible) else {
             return Ok(());
         };
         Err(invalid_request(format!(
-            "the host {host} starts with the name of the bucket {bucket}, but {domain} is not \
+            "the host {host} could select the bucket {bucket}, but {domain} is not \
              configured for virtual-hosted requests: nothing was changed; set public_url.s3 on the \
              server to the endpoint URL that the client is configured with"
         )))
@@ -191,7 +192,7 @@ mod tests {
 
     #[test]
     fn only_hosts_that_start_with_a_bucket_are_ambiguous() {
-        let exists = |name: &str| ["minio", "my.photos"].contains(&name);
+        let exists = |name: &str, _: &str| ["minio", "my.photos"].contains(&name);
         for (host, expected) in [
             ("My.Photos.S3.example.org.:9101", Some("my.photos")),
             ("minio.minio:9000", Some("minio")),

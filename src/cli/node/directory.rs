@@ -47,6 +47,8 @@ pub(crate) struct NodeState {
     pub(crate) needs_first_key: bool,
     /// The ID of the key that `--access-key` created most recently.
     pub(crate) access_key: Option<String>,
+    /// A hash of that key's ID and secret. A start replaces the cluster's key only if they differ.
+    pub(crate) access_key_hash: Option<String>,
     pub(crate) endpoint: Option<LocalEndpoint>,
     /// The overrides of the most recent start, for commands that read the node's configuration.
     #[serde(default)]
@@ -71,6 +73,7 @@ impl From<NodeIdentity> for NodeState {
             plain_http: None,
             needs_first_key: false,
             access_key: None,
+            access_key_hash: None,
             endpoint: None,
             overrides: Vec::new(),
         }

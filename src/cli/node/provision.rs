@@ -24,6 +24,7 @@ pub(super) const FIRST_KEY_FILE: &str = "first-key";
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const ADMIN_KEY_PATH: &str = "/v1/cluster/keys?name=admin&role=admin";
 /// Limit for a response, which is at most one key or an error message.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
@@ -63,6 +64,14 @@ pub(super) struct AdminKey {
     pub(super) id: String,
     pub(super) secret: String,
     pub(super) is_generated: bool,
+}
+
+impl AdminKey {
+    fn hash(&self) -> String {
+        // An ID contains no slash.
+        let text = format!("{}/{}", self.id, self.secret);
+        blake3::hash(text.as_bytes()).to_hex().to_string()
+    }
 }
 
 /// The resources that a node creates at startup.
@@ -174,13 +183,23 @@ impl Provisioning {
             api.send(Method::POST, "/v1/cluster/upgrade/finalize", "").await?;
         }
         if let Some(key) = &self.key {
-            api.replace_key(key, state.and_then(|state| state.access_key))
-                .await?;
+            // An unchanged value, or the value of a new node, may predate a rotation of the key.
+            let is_changed = |state: &NodeState| {
+                state
+                    .access_key_hash
+                    .as_ref()
+                    .is_some_and(|hash| *hash != key.hash())
+            };
+            match state.filter(is_changed).and_then(|state| state.access_key) {
+                Some(previous) => api.replace_key(key, &previous).await?,
+                None => api.create_key(key).await?,
+            }
         }
         if let Some((dir, key)) = dir.zip(self.key)
             && let Some(mut state) = dir.state()?
         {
             state.needs_first_key = false;
+            state.access_key_hash = (!key.is_generated).then(|| key.hash());
             state.access_key = (!key.is_generated).then_some(key.id);
             dir.save(&state)?;
         }
@@ -198,13 +217,28 @@ pub(super) struct LocalApi {
 }
 
 impl LocalApi {
+    /// Creates `key` unless its ID is in use.
+    async fn create_key(&self, key: &AdminKey) -> Result<(), CliError> {
+        let id = &key.id;
+        let body = json!({ "id": id, "secret": key.secret }).to_string();
+        let (status, detail) = self.send(Method::POST, ADMIN_KEY_PATH, &body).await?;
+        if status == StatusCode::CONFLICT {
+            // Rotating or revoking the key must not turn the next restart into an outage.
+            tracing::warn!(%detail, "the key in --access-key or ATOLL_ACCESS_KEY was not applied; `atoll key import` sets it explicitly");
+        } else if !status.is_success() {
+            return Err(CliError::Input(format!(
+                "cannot create access key {id}: {detail}"
+            )));
+        }
+        Ok(())
+    }
+
     /// Creates or updates `key`, and disables the key of the previous start if its ID differs.
-    async fn replace_key(&self, key: &AdminKey, previous: Option<String>) -> Result<(), CliError> {
-        const PATH: &str = "/v1/cluster/keys?name=admin&role=admin";
+    async fn replace_key(&self, key: &AdminKey, previous: &str) -> Result<(), CliError> {
         let id = &key.id;
         let body = json!({ "id": id, "secret": key.secret, "replace": true }).to_string();
-        let (status, detail) = self.send(Method::POST, PATH, &body).await?;
-        if status == StatusCode::CONFLICT && previous.as_ref() == Some(id) {
+        let (status, detail) = self.send(Method::POST, ADMIN_KEY_PATH, &body).await?;
+        if status == StatusCode::CONFLICT && previous == id {
             // Revoking the key must not turn the next restart into an outage.
             tracing::error!(%detail, "the key in --access-key or ATOLL_ACCESS_KEY was not applied");
         } else if !status.is_success() {
@@ -212,13 +246,13 @@ impl LocalApi {
                 "cannot create access key {id}: {detail}"
             )));
         }
-        let Some(previous) = previous.filter(|previous| previous != id) else {
+        if previous == id {
             return Ok(());
-        };
+        }
         // Unlike a revocation, an expired secret allows the ID to be used again.
         let secret = atoll_auth::new_secret();
         let body = json!({ "id": previous, "secret": secret, "expires_at": "2000-01-01T00:00:00Z", "replace": true });
-        let (status, detail) = self.send(Method::POST, PATH, &body.to_string()).await?;
+        let (status, detail) = self.send(Method::POST, ADMIN_KEY_PATH, &body.to_string()).await?;
         if status.is_success() {
             tracing::info!(%previous, "disabled the access key of the previous start");
         } else {

@@ -60,6 +60,7 @@ pub use cap::{Cap, Caps};
 pub use config::QuicConfig;
 pub use error::{BindError, listen_advice};
 pub use quic::QuicNetwork;
+pub use trust::REVOKED;
 
 #[cfg(test)]
 mod handshake_test;

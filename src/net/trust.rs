@@ -28,7 +28,7 @@ const NOT_TRUSTED: &str = "the CA of the peer's certificate is no longer trusted
      certs issue --force` and install it on the peer";
 
 /// Close reason for a connection whose certificate was revoked.
-const REVOKED: &str = "the peer's certificate was revoked: issue a new certificate with `atoll certs issue \
+pub const REVOKED: &str = "the peer's certificate was revoked: issue a new certificate with `atoll certs issue \
      --force` and install it on the peer";
 
 /// The certificates in use and the connections that depend on them.

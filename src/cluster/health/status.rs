@@ -271,10 +271,10 @@ impl StatusReporter {
         } else if is_leaving {
             reasons.push("this node is about to shut down: stop sending requests to it".to_owned());
         }
-        let expelled = self.groups.expelled();
+        let exclusion = self.groups.exclusion();
         let is_fenced = self.peers.list().is_fenced(&self.identity.region);
-        let is_serving = !is_leaving && !is_stopping && !is_fenced && expelled.is_none();
-        reasons.extend(expelled);
+        let is_serving = !is_leaving && !is_stopping && !is_fenced && exclusion.is_none();
+        reasons.extend(exclusion);
         HealthView {
             ready: is_serving,
             region_serves: is_serving && region.state.accepts_traffic(),

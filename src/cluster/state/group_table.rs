@@ -89,6 +89,7 @@ pub struct GroupTable {
     split_level: AtomicU8,
     /// Whether this node has been removed from its region.
     is_expelled: AtomicBool,
+    is_revoked: AtomicBool,
     is_disk_stalled: AtomicBool,
     /// See [`Self::has_current_configurations`].
     has_current_configurations: AtomicBool,
@@ -128,6 +129,7 @@ impl GroupTable {
             count,
             split_level: AtomicU8::new(0),
             is_expelled: AtomicBool::new(false),
+            is_revoked: AtomicBool::new(false),
             is_disk_stalled: AtomicBool::new(false),
             has_current_configurations: AtomicBool::new(false),
             needing_full_nodes: Mutex::default(),
@@ -267,6 +269,23 @@ impl GroupTable {
     /// Sets whether this node has been removed from its region. See [`Self::expelled`].
     pub fn set_expelled(&self, is_expelled: bool) {
         self.is_expelled.store(is_expelled, Ordering::Release);
+    }
+
+    /// Returns an error message if this node must not serve clients, because it was removed or its
+    /// peers have revoked its certificate.
+    pub fn exclusion(&self) -> Option<String> {
+        if !self.is_revoked.load(Ordering::Acquire) {
+            return self.expelled();
+        }
+        Some(format!(
+            "the certificate of this machine was revoked, usually because another machine has replaced \
+             {}: use another node, and stop this one",
+            self.local_node
+        ))
+    }
+
+    pub fn set_revoked(&self, is_revoked: bool) {
+        self.is_revoked.store(is_revoked, Ordering::Release);
     }
 
     /// Returns whether this node's data disk was stalled at the last health check.

@@ -22,8 +22,8 @@ impl Admitter {
     /// also counts against that client's resource limits.
     pub fn admit(&self, body_bytes: usize, usage: Option<&Arc<KeyUsage>>) -> Result<Admission, RequestError> {
         let share = usage.and_then(|usage| usage.share());
-        let expelled = self.groups.expelled();
-        let admitted = self.admissions.admit_to_share(share, body_bytes, expelled);
+        let exclusion = self.groups.exclusion();
+        let admitted = self.admissions.admit_to_share(share, body_bytes, exclusion);
         if admitted.is_err()
             && let Some(usage) = usage
             && share.is_some_and(|share| share.is_exhausted(Budget::Requests))

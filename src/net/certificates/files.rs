@@ -189,8 +189,11 @@ impl CertificateDir {
             return Err(CertificateError::FingerprintChanges);
         }
         let path = self.ca_certificate();
-        let text = line + &read_pem(&path, &self.init_command(None))? + "\n";
-        write_file(&path, &text, CERTIFICATE_MODE, Overwrite::Replace)
+        let text = read_pem(&path, &self.init_command(None))? + "\n";
+        if text.contains(&line) {
+            return Ok(());
+        }
+        write_file(&path, &(line + &text), CERTIFICATE_MODE, Overwrite::Replace)
     }
 
     /// Returns whether the bundle contains an online CA.

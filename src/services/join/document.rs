@@ -2,8 +2,8 @@
 //!
 //! Every transition is idempotent, because a proposer can apply it to its own earlier result.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
 use atoll_core::config::{ClusterConfig, RegionConfig};
 use atoll_core::model::RequestError;
@@ -35,6 +35,10 @@ pub(super) struct Document {
     pub(super) invites: Vec<Invite>,
     /// The nodes that do not receive the CA key.
     pub(super) keyless: BTreeSet<NodeId>,
+    /// The names of all current and former nodes. If a name was used again, the value is the time
+    /// before which its certificates are revoked (decision 0160).
+    #[serde(default)]
+    pub(super) names: BTreeMap<NodeId, Option<WallTime>>,
 }
 
 /// The operator's choices for an invite.
@@ -192,6 +196,12 @@ impl Document {
         })
     }
 
+    /// Returns the time before which the certificates of a node are revoked.
+    pub(super) fn revoked_before(&self, node: NodeId) -> Option<SystemTime> {
+        let cutoff = (*self.names.get(&node)?)?;
+        Some(SystemTime::UNIX_EPOCH + Duration::from_millis(cutoff.as_millis()))
+    }
+
     /// Returns the unfinished joins.
     pub(super) fn joins(&self) -> impl Iterator<Item = (&Invite, &Claim)> {
         self.invites
@@ -266,7 +276,7 @@ impl Document {
         let region = invite.options.region;
         let claim = match invite.claim.take() {
             Some(claim) => claim,
-            None => self.first_claim(&invite, applicant, list)?,
+            None => self.first_claim(&invite, applicant, list, now)?,
         };
         let node = claim.node;
         invite.claim = Some(claim);
@@ -301,6 +311,7 @@ impl Document {
         invite: &Invite,
         applicant: &Applicant,
         list: &RegionList,
+        now: WallTime,
     ) -> Result<Claim, RequestError> {
         let options = invite.options;
         let region = options.region;
@@ -356,6 +367,15 @@ impl Document {
         } else if !invite.is_replacement {
             self.keyless.remove(&node);
         }
+        for (_, member) in config.nodes() {
+            self.names.entry(member.id).or_default();
+        }
+        // Certificates have a resolution of one second, and the previous one can be as new as its cutoff.
+        let cutoff = self
+            .names
+            .get(&node)
+            .map(|previous| now.max(previous.unwrap_or_default()).plus(Duration::from_secs(1)));
+        self.names.insert(node, cutoff);
         Ok(Claim {
             node,
             nonce_hash: applicant.nonce_hash.clone(),

@@ -301,7 +301,12 @@ impl Enroller {
         } else {
             CaKey::Share
         };
-        let files = ca.enroll(region, node, &keys, &request.hosts, ca_key, SystemTime::now());
+        let now = SystemTime::now();
+        let issued_at = state
+            .document
+            .revoked_before(node)
+            .map_or(now, |cutoff| cutoff.max(now));
+        let files = ca.enroll(region, node, &keys, &request.hosts, ca_key, issued_at);
         let files = files.map_err(|error| {
             RequestError::Invalid(format!("cannot issue the certificates of {node}: {error}"))
         })?;

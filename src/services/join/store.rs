@@ -202,6 +202,7 @@ impl SharedStore {
         if next == *current {
             return Ok(());
         }
+        self.revoke_replaced_nodes(&next.document)?;
         let has_new_text = next.document.text != current.document.text;
         if has_new_text {
             self.write_config(&next.document.text)?;
@@ -215,6 +216,20 @@ impl SharedStore {
         *self.state.lock() = Arc::new(next);
         if needs_reload {
             self.changes.fetch_add(1, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Adds the document's revocations to `ca.pem`. A joining node receives them with that file.
+    fn revoke_replaced_nodes(&self, document: &Document) -> io::Result<()> {
+        for node in document.names.keys() {
+            if let Some(cutoff) = document.revoked_before(*node)
+                && self.certificates.ca_certificate().exists()
+            {
+                self.certificates
+                    .revoke(&node.to_string(), cutoff)
+                    .map_err(io::Error::other)?;
+            }
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use atoll_core::model::consensus::NodeChange;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_replication::multiraft::NodeState;
+use atoll_runtime::env::{Clock as _, CloseCode, LinkError};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use tokio::time::Instant;
 
@@ -60,6 +61,25 @@ struct Synchronizer {
 }
 
 impl Synchronizer {
+    /// Stops serving clients while this node has no peer, after a peer has rejected its certificate
+    /// as revoked. No other region would receive the writes of a replaced machine.
+    fn check_revocation(&self) {
+        let membership = &self.shared.membership;
+        let peers = &self.shared.peers;
+        let rejection = LinkError::ClosedByPeer {
+            code: CloseCode::Rejected,
+            reason: atoll_net::REVOKED.to_owned(),
+        }
+        .to_string();
+        let now = membership.clock.tick();
+        let mut errors = peers.links().filter_map(|link| link.view(now).last_error);
+        if peers.links().any(|link| link.is_up()) {
+            membership.groups.set_revoked(false);
+        } else if errors.any(|error| error.contains(&rejection)) {
+            membership.groups.set_revoked(true);
+        }
+    }
+
     /// Returns whether this node may reload. The nodes of a region reload in the order of their
     /// names, so that the region keeps its quorum.
     async fn has_turn(&mut self) -> bool {
@@ -80,6 +100,7 @@ impl Synchronizer {
 
 impl Worker for Synchronizer {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        self.check_revocation();
         let shared = Arc::clone(&self.shared);
         let store = &shared.store;
         let state = store.state();

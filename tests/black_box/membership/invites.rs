@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
@@ -76,4 +77,75 @@ fn a_token_admits_one_node_which_receives_the_data_and_the_settings() {
             .stdout
             .contains("s3.example.com")
     );
+}
+
+/// Repeats a command until its output passes `is_done`.
+fn run_until(machine: &Machine, arguments: &[&str], is_done: impl Fn(&CommandOutput) -> bool) {
+    let deadline = Instant::now() + DEADLINE;
+    loop {
+        let output = machine.run(arguments);
+        if is_done(&output) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{arguments:?}: {output:?}");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+}
+
+#[test]
+#[ignore = "slow: scripts/test --full ignored"]
+fn a_replaced_machine_is_rejected_and_stops_accepting_writes() {
+    let [first, second, old, new] = [(); 4].map(|()| Machine(TempDir::new().unwrap()));
+    let join = |machine: &Machine, options: &[&str]| {
+        let token = first.run(&[&["invite"], options].concat()).expect(0).stdout;
+        let process = machine.start(&["serve", "--join", &token]);
+        run_until(&first, &["invite", "list"], |list| {
+            !list.stdout.contains("joining")
+        });
+        process
+    };
+    let _first = first.start(&["serve", "--partitions", "2"]);
+    let _second = join(&second, &["--region", "eu"]);
+    drop(join(&old, &["--region", "ap"]));
+    let _new = join(&new, &["--node", "ap-1"]);
+
+    let _old = old.start(&["serve"]);
+    run_until(&old, &["put", "shop", "old", "v"], |put| {
+        put.stderr.contains("was revoked")
+    });
+    new.run(&["put", "shop", "new", "v"]).expect(0);
+    run_until(&first, &["get", "shop", "new"], |get| get.code == Some(0));
+}
+
+#[test]
+#[ignore = "slow: scripts/test --full ignored"]
+fn only_a_changed_secret_option_replaces_a_rotated_secret() {
+    let machine = Machine(TempDir::new().unwrap());
+    let start = |secret| {
+        machine.start(&[
+            "serve",
+            "--partitions",
+            "2",
+            "--access-key",
+            "admin",
+            "--secret-key",
+            secret,
+        ])
+    };
+    let accepts = |secret: &str| {
+        let mut command = machine.command(&["key", "list"]);
+        let output = command.env("ATOLL_KEY", format!("admin.{secret}")).output();
+        output.unwrap().status.success()
+    };
+    let node = start("first-secret");
+    assert!(accepts("first-secret"));
+    machine
+        .run(&["key", "rotate", "admin", "--overlap", "0s"])
+        .expect(0);
+    drop(node);
+    let node = start("first-secret");
+    assert!(!accepts("first-secret"));
+    drop(node);
+    let _node = start("second-secret");
+    assert!(accepts("second-secret"));
 }

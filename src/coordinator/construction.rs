@@ -31,6 +31,7 @@ use crate::namespaces::{Bindings, Confirmations, Handovers, SettingsStore};
 use crate::request::escrow::{Escrow, Rebalancer};
 use crate::request::lost_writes::LostWrites;
 use crate::request::reader::Reader;
+use crate::request::restore_fence::RestoreFence;
 use crate::request::{Admitter, Executor, ForwardedExecutor, Replicas, Writer};
 use crate::routing::failover::Failover;
 use crate::routing::forward::Forwarder;
@@ -120,9 +121,11 @@ impl Coordinator {
             node.{identity, local_replica, groups, namespaces, peers},
             regions, replicas, sessions, global_quorum, staleness, home_claims, lost_writes);
         let reader = component!(Reader: node.{identity, clock, database, partitions, namespaces, quotas});
+        let in_flight = Arc::default();
+        let restore_fence = component!(RestoreFence: node.{database}, replicas, in_flight);
         let writer = component!(Writer:
             node.{clock, counters, peers, partitions, namespaces},
-            handles, leader_writes, lost_writes, replicas);
+            handles, leader_writes, lost_writes, restore_fence, replicas);
         let node_forwarder = component!(NodeForwarder:
             node.{identity, namespaces, tracer, peers}, raft, replicas, global_quorum);
         let gatherer = component!(Gatherer: node.{identity}, replicas, node_forwarder);

@@ -60,6 +60,17 @@ pub const PENDING_ERASURES: SystemTable<ErasureId, StoredPart> =
 pub const ERASURE_RECEIPTS: SystemTable<ErasureId, StoredPart> =
     SystemTable::new(redaction::RECEIPT_PREFIX, ErasureId::to_string);
 
+/// The unfinished backup jobs by ID, for layers that need only their existence.
+pub const PENDING_BACKUP_JOBS: SystemTable<u64, Bytes> =
+    SystemTable::with_codec("backup-job:pending:", |id| format!("{id:016x}"), RecordCodec::RAW);
+
+/// The results of backup jobs by ID, for layers that need only their existence.
+pub const FINISHED_BACKUP_JOBS: SystemTable<u64, Bytes> = SystemTable::with_codec(
+    "backup-job:finished:",
+    |id| format!("{id:016x}"),
+    RecordCodec::RAW,
+);
+
 /// The obsolete copies of placements that a node has deleted. A key without a node covers all nodes
 /// of the region. Requires feature level 3.
 pub const DELETED_COPIES: SystemTable<(RegionId, Option<NodeId>), BTreeSet<CopyId>> =

@@ -97,6 +97,15 @@ impl<V> SystemRecord<V> {
         self.put_if_with_context(value, observed.entity_tag(now), Some(versions(observed)))
     }
 
+    /// Returns a write that changes nothing, but rejects its transaction unless the record's ETag
+    /// equals `tag`. `None` requires that the record does not exist. Only for `_iam` records, whose
+    /// conflict policy keeps the versions that a delete does not list.
+    pub fn require(&self, tag: Option<String>) -> WriteRequest {
+        let precondition = tag.map_or(Precondition::Absent, |tag| Precondition::Matches(vec![tag]));
+        let context = Some(Vec::new());
+        write(&self.id, precondition, Operation::DeleteRegister { context })
+    }
+
     /// Returns a write that deletes the record unconditionally.
     pub fn delete(&self) -> WriteRequest {
         write(

@@ -88,12 +88,16 @@ impl LostWrites {
         };
         // A verification needs only a majority, but any region can have the last copy of a write.
         let has_reported = |peer: &Arc<PeerRegion>| {
-            !self.peers.is_down(peer) || self.partitions.ids().any(|id| !peer.watermark(id).is_empty())
+            // The regions of a new cluster have no changes to report.
+            let is_new = self.local_replica.continuity.is_new();
+            !self.peers.is_down(peer)
+                || self.partitions.ids().any(|id| !peer.watermark(id).is_empty())
+                || (is_new && peer.links().iter().any(|link| link.last_seen_at().is_some()))
         };
         let is_verified = || {
             self.partitions.ids().all(is_recovered)
                 && !self.is_unverified(PartitionScope::All)
-                && (self.local_replica.continuity.is_new() || self.peers.voters().iter().all(has_reported))
+                && self.peers.voters().iter().all(has_reported)
         };
         let changes = || {
             self.local_replica

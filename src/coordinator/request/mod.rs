@@ -10,6 +10,7 @@ pub(crate) mod lost_writes;
 pub(crate) mod reader;
 pub(crate) mod replicas;
 pub mod response;
+pub(crate) mod restore_fence;
 mod writer;
 
 pub use admitter::Admitter;

@@ -7,11 +7,13 @@ use atoll_cluster::state::{PartitionTable, PeerRegions};
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::partitions::PartitionScope;
+use atoll_core::model::records::idempotency::WriteResult;
 use atoll_core::model::request::{Transaction, WriteRejection};
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::services::ErasureVectors;
 use atoll_replication::multiraft::{LeaderWrites, WriteRequirement};
 use atoll_replication::partition::PartitionHandle;
+use atoll_runtime::admission::Admission;
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::telemetry::{NodeCounters, WriteTrace};
 use tokio::time::timeout_at;
@@ -20,6 +22,7 @@ use crate::request::execution::Execution;
 use crate::request::locks::LockClock;
 use crate::request::lost_writes::LostWrites;
 use crate::request::replicas::Replicas;
+use crate::request::restore_fence::RestoreFence;
 
 /// Submits transactions to partitions, and waits for pending writes.
 pub struct Writer {
@@ -33,6 +36,7 @@ pub struct Writer {
     /// `None` in a single-node region.
     pub(crate) leader_writes: Option<Arc<LeaderWrites>>,
     pub(crate) lost_writes: Arc<LostWrites>,
+    pub(crate) restore_fence: Arc<RestoreFence>,
     pub replicas: Arc<Replicas>,
 }
 
@@ -79,15 +83,21 @@ impl Writer {
         let mut admission = execution.admission.clone();
         let trace = |trace| Box::new(WriteTrace::new(trace, self.clock.now()));
         admission.trace = execution.request.trace.map(trace);
-        let written = match &self.leader_writes {
+        let restore = RestoreFence::take_job(&mut transaction);
+        let written = match (restore, &self.leader_writes) {
+            (Some(job), _) => {
+                let writing =
+                    Box::pin(self.write_for_restore(execution, job, transaction, requirement, admission));
+                timeout_at(execution.deadline, writing).await
+            }
             // Boxed to keep the future small in single-node regions.
-            Some(leader_writes) => {
+            (None, Some(leader_writes)) => {
                 let writing = Box::pin(leader_writes.write(requirement, partition, transaction, admission));
                 timeout_at(execution.deadline, writing).await
             }
             // No home check is needed here, because the caller holds the home guard if the write
             // requires it.
-            None => {
+            (None, None) => {
                 let handle = &self.handles[usize::from(partition.0)];
                 timeout_at(execution.deadline, handle.write(None, transaction, admission)).await
             }
@@ -97,6 +107,32 @@ impl Writer {
             self.counters.lock_rejections.increment();
         }
         Ok(QueryResult::Written(written))
+    }
+
+    /// Commits a write of a restore. After the job has ended, [`Self::settled_vectors`] covers all
+    /// of its writes that can ever succeed in this region.
+    async fn write_for_restore(
+        &self,
+        execution: &Execution<'_>,
+        job: u64,
+        transaction: Transaction,
+        requirement: WriteRequirement,
+        admission: Admission,
+    ) -> Result<WriteResult, RequestError> {
+        let partition = execution.scope.single_partition();
+        let record = transaction.writes[0].record();
+        let check = self
+            .restore_fence
+            .check(job, record, execution.request.origin.region);
+        if let Some(leader_writes) = &self.leader_writes {
+            return leader_writes
+                .write_if(requirement, partition, transaction, admission, check)
+                .await;
+        }
+        let _in_flight = self.restore_fence.in_flight.read().await;
+        check.await?;
+        let handle = &self.handles[usize::from(partition.0)];
+        handle.write(None, transaction, admission).await
     }
 
     /// Waits until all writes already received by this region's partition leaders have committed or
@@ -124,6 +160,7 @@ impl Writer {
                     .await?
             }
             None => {
+                drop(self.restore_fence.in_flight.write().await);
                 self.drain().await.map_err(RequestError::unavailable)?;
                 self.partitions.vectors()
             }

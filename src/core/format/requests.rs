@@ -387,7 +387,11 @@ fn check_transaction(namespace: &Namespace, transaction: &Transaction) -> Result
 }
 
 fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
-    if write.precondition != Precondition::None && !write.has_entity_tag() {
+    let needs_tag = !matches!(
+        write.precondition,
+        Precondition::None | Precondition::RestoreRunning(_)
+    );
+    if needs_tag && !write.has_entity_tag() {
         return reject("it has a precondition on several members or fields");
     }
     match &write.operation {

@@ -6,6 +6,7 @@
 //! Both procedures depend on the order of their steps. See
 //! [`HomeWrites`](atoll_core::model::consensus::HomeWrites).
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,7 +82,10 @@ impl LeaderWrites {
                 let handle = &self.handles[usize::from(partition.0)];
                 handle.write(None, transaction, admission).await
             }
-            WriteRequirement::Home => self.write_as_home(partition, transaction, admission).await,
+            WriteRequirement::Home => {
+                self.write_if(requirement, partition, transaction, admission, ready(Ok(())))
+                    .await
+            }
         }
     }
 
@@ -95,17 +99,19 @@ impl LeaderWrites {
         is_serving.then_some(epoch)
     }
 
-    /// Executes a write on the partition's leader, provided that this region is the namespace's
-    /// home region.
+    /// Executes a write on the partition's leader, provided that `requirement` is met and `condition`
+    /// succeeds. [`Self::drained_vectors`] covers every write whose checks started before the drain.
     ///
     /// # Errors
     /// After [`RequestError::NotLeader`] or [`RequestError::NotHome`], nothing was changed. Other
-    /// errors come from the partition.
-    async fn write_as_home(
+    /// errors come from `condition` or from the partition.
+    pub async fn write_if(
         &self,
+        requirement: WriteRequirement,
         partition: PartitionId,
         transaction: Transaction,
         admission: Admission,
+        condition: impl Future<Output = Result<(), RequestError>>,
     ) -> Result<WriteResult, RequestError> {
         let first = transaction.writes.first().expect("a transaction has a write");
         let namespace = first.namespace.clone();
@@ -114,10 +120,15 @@ impl LeaderWrites {
         let Some(epoch) = self.serving_epoch(partition) else {
             return Err(self.not_leader(partition));
         };
-        // Register before the home check, so that any drain arriving after the check waits for this
-        // write.
+        // Register before the checks, so that any drain arriving after them waits for this write.
         let _in_flight = self.homes.start_write(partition, epoch);
-        let check = self.confirm_home(&namespace, PartitionScope::Partition(partition));
+        let check = async {
+            if requirement == WriteRequirement::Home {
+                self.confirm_home(&namespace, PartitionScope::Partition(partition))
+                    .await?;
+            }
+            condition.await
+        };
         match timeout(HOME_CHECK_TIMEOUT, check).await {
             Ok(result) => result?,
             Err(_) => return Err(RequestError::NotLeader { leader: None }),

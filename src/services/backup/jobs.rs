@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use atoll_cluster::metadata::EngineScope;
 use atoll_cluster::tables::SystemTable;
+use atoll_cluster::tables::iam::{FINISHED_BACKUP_JOBS, PENDING_BACKUP_JOBS};
 use atoll_coordinator::IamRecords;
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{BackupName, RegionId};
@@ -32,6 +33,9 @@ type PinnedPoint = (Checkpoint, Option<BatchId>);
 /// The restore point that the first attempt of a restore has selected.
 const RESTORE_POINTS: SystemTable<JobId, PinnedPoint> =
     SystemTable::new("backup-job:point:", JobId::to_string);
+/// The most recently submitted restore. An erasure starts only if this record has not changed since
+/// the erasure checked for restores (decision 0159).
+pub(crate) const LAST_RESTORE: SystemTable<(), JobId> = SystemTable::singleton("backup-job:last-restore");
 /// Number of entries in one record of a restore's missing data. An entry has up to about 2 KiB.
 const MISSING_PAGE_ENTRIES: usize = 200;
 const PENDING_MAX: usize = 32;
@@ -71,8 +75,8 @@ pub struct BackupJobRecord {
 
 impl QueuedJob for BackupJobRecord {
     const STORE: JobStore<JobId, Self> = JobStore {
-        pending: SystemTable::new("backup-job:pending:", JobId::to_string),
-        finished: SystemTable::new("backup-job:finished:", JobId::to_string),
+        pending: SystemTable::new(PENDING_BACKUP_JOBS.prefix(), JobId::to_string),
+        finished: SystemTable::new(FINISHED_BACKUP_JOBS.prefix(), JobId::to_string),
     };
 
     fn id(&self) -> JobId {
@@ -153,7 +157,11 @@ impl Jobs {
             message: String::new(),
             report,
         };
-        self.queue().store(&job).await.map(|()| job)
+        let mut writes = self.queue().writes_for(&job);
+        if matches!(job.kind, JobKind::Restore(_)) {
+            writes.push(LAST_RESTORE.put(&(), &id));
+        }
+        self.iam.write_all(writes).await.map(|()| job)
     }
 
     fn queue(&self) -> JobQueue<'_, BackupJobRecord> {

@@ -82,6 +82,7 @@ pub use cold::S3ColdStore;
 pub use error::BackupError;
 pub use image::ScratchSpace;
 pub use io::{BackupIo, ScratchStore, system_io};
+pub(crate) use jobs::LAST_RESTORE;
 pub use jobs::{BackupJobRecord, JobKind, Jobs};
 pub use manifest::Manifest;
 pub use owned_cold::{ColdClaim, OwnedColdStore};

@@ -105,6 +105,7 @@ impl<'a> Reconciler<'a> {
     fn writer(&self) -> RestoreWriter<'_> {
         RestoreWriter {
             backups: self.restore.backups,
+            job: self.restore.job,
             request: self.request,
             destination: &self.destination,
         }

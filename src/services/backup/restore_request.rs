@@ -144,15 +144,15 @@ impl RestoreRequest {
     }
 
     /// Returns whether the restore copies rows from or to a namespace, or any namespace of a tenant.
+    /// A dry run copies them only to its scratch space.
     pub(crate) fn copies_rows_of(&self, namespace: &Namespace) -> bool {
-        let is_in_scope = match &self.scope {
+        match &self.scope {
             RestoreScope::Cluster { .. } => true,
             RestoreScope::Namespace {
                 source, destination, ..
             } => namespace.covers(source) || namespace.covers(destination),
             RestoreScope::LostObjects { .. } => false,
-        };
-        is_in_scope && !self.is_dry_run
+        }
     }
 
     pub(super) fn principal(&self) -> Principal {

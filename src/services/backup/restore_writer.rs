@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use atoll_cluster::rpc::RpcResult;
 use atoll_core::model::RequestError;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{BackupName, Key, Namespace};
 use atoll_core::model::objects::object::{NULL_VERSION, ObjectBytes, ObjectVersion};
 use atoll_core::model::objects::{Cause, EventType, Notification};
@@ -63,6 +64,7 @@ impl VersionWrite {
 /// Writes to one namespace. A dry run writes nothing.
 pub(super) struct RestoreWriter<'a> {
     pub(super) backups: &'a BackupService,
+    pub(super) job: JobId,
     pub(super) request: &'a RestoreRequest,
     pub(super) destination: &'a Namespace,
 }
@@ -84,7 +86,11 @@ impl RestoreWriter<'_> {
         if self.request.is_dry_run {
             return Ok(());
         }
+        let is_fenced = self.backups.peers.levels.active() >= FeatureLevel::V3;
         for write in &mut writes {
+            if is_fenced {
+                write.precondition = Precondition::RestoreRunning(self.job.0);
+            }
             write.notifications = self.notifications(write).unwrap_or_default();
         }
         let record = writes[0].record();
@@ -253,6 +259,7 @@ impl RestoreObject {
         let target = &Target::open(&backups.io, &backups.config(name)?.target).await?;
         let writer = RestoreWriter {
             backups,
+            job: self.job,
             request: &request,
             destination: &self.destination,
         };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_coordinator::IamRecords;
 use atoll_core::model::RequestError;
+use atoll_core::model::request::WriteRequest;
 use tokio::time::sleep;
 
 use crate::cdc::RegionLog;
@@ -45,15 +46,19 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
 
     /// Creates or updates a job. Any state except `Running` finishes the job.
     pub(crate) async fn store(&self, job: &J) -> Result<(), RequestError> {
+        self.iam.write_all(self.writes_for(job)).await
+    }
+
+    /// Returns the transaction that [`Self::store`] commits.
+    pub(crate) fn writes_for(&self, job: &J) -> Vec<WriteRequest> {
         let expires_at = self.log.clock.latest_time().plus(RESULT_RETENTION);
-        let writes = if job.status().state == JobState::Running {
+        if job.status().state == JobState::Running {
             // A report that races with a cancellation in another region must not outlive the result.
             let write = self.tables.pending.put(&job.id(), job);
             vec![write.expiring_at(Some(expires_at.minus(RESULT_RETENTION / 2)))]
         } else {
             self.tables.finish(&job.id(), job, Some(expires_at))
-        };
-        self.iam.write_all(writes).await
+        }
     }
 
     /// Returns the unfinished jobs of all regions from the local replica, oldest first.

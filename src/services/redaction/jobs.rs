@@ -13,6 +13,7 @@ use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::cluster::placement::PlacementRecord;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
+use atoll_core::model::request::WriteRequest;
 use atoll_core::model::security::Grant;
 use atoll_core::model::services::{
     ErasureId, ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors, NodeProgress,
@@ -26,7 +27,7 @@ use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::{Database, NodeChunks};
 use tokio::sync::Notify;
 
-use crate::backup::{BackupJobRecord, JobKind};
+use crate::backup::{BackupJobRecord, JobKind, LAST_RESTORE};
 use crate::jobs::{JobId, LeaderWorker, QueuedJob as _};
 use crate::redaction::copies::{self, DeletedCopies};
 use crate::redaction::records::{ErasureRecords, Pending};
@@ -95,31 +96,46 @@ impl ErasureService {
         self.check_engine(&scope)?;
         self.namespaces.check_no_object_lock(&scope.namespace)?;
         Box::pin(self.catch_up()).await;
+        // A restore that is submitted after the check must find the erasure when it starts.
+        let last_restore = LAST_RESTORE.record(&());
+        let row = last_restore.row(self.database.store.as_ref())?;
+        let no_new_restore = last_restore.require(row.and_then(|row| row.entity_tag(self.clock.now())));
         self.check_no_restore(&scope)?;
         let vectors = self.writer.verified_vectors().await?;
-        // Collecting the vectors can take long enough for a restore to start.
-        self.check_no_restore(&scope)?;
         let dropped = self.dropped_through(admin.tenant);
         check_limits(&self.records.pending()?.erasures, admin.tenant, dropped)?;
         let id = ErasureId::new(self.clock.now(), self.entropy.next_u64());
-        self.start(id, scope, vectors).await
+        match self.start(id, scope, vectors, Some(no_new_restore)).await {
+            Err(RequestError::Conflict(_)) => Err(RequestError::unavailable(
+                "a restore started during the request, so nothing was changed: try again",
+            )),
+            started => started,
+        }
     }
 
-    /// Returns an unfinished restore that may write keys of `scope`. A cutoff must follow its writes,
-    /// because a restore skips only the erasures that precede its start.
-    fn conflicting_restore(&self, scope: &ErasureScope) -> Result<Option<JobId>, RequestError> {
+    /// Returns the unfinished restores and dry runs that copy rows of `scope`.
+    fn restores(&self, scope: &ErasureScope) -> Result<Vec<BackupJobRecord>, RequestError> {
         let store = self.database.store.as_ref();
         let tables = BackupJobRecord::STORE;
+        let mut restores = Vec::new();
         for job in tables.pending.all(store)? {
             if let JobKind::Restore(request) = &job.kind
                 && request.copies_rows_of(&scope.namespace)
                 && self.peers.list().is_voter(&job.region)
                 && tables.finished.get(store, &job.id)?.is_none()
             {
-                return Ok(Some(job.id));
+                restores.push(job);
             }
         }
-        Ok(None)
+        Ok(restores)
+    }
+
+    /// Returns an unfinished restore that may write keys of `scope`. A cutoff must follow its writes,
+    /// because a restore skips only the erasures that precede its start.
+    fn conflicting_restore(&self, scope: &ErasureScope) -> Result<Option<JobId>, RequestError> {
+        let writes =
+            |job: &BackupJobRecord| matches!(&job.kind, JobKind::Restore(request) if !request.is_dry_run);
+        Ok(self.restores(scope)?.into_iter().find(writes).map(|job| job.id))
     }
 
     fn check_no_restore(&self, scope: &ErasureScope) -> Result<(), RequestError> {
@@ -170,6 +186,7 @@ impl ErasureService {
         id: ErasureId,
         scope: ErasureScope,
         vectors: ErasureVectors,
+        condition: Option<WriteRequest>,
     ) -> Result<ErasureView, RequestError> {
         let identity = &self.identity;
         let now = self.clock.now();
@@ -190,7 +207,7 @@ impl ErasureService {
             let placements = self.peers.list().placements().iter();
             parts.extend(placements.map(|placement| ErasurePart::Placement(placement.id, None)));
         }
-        self.records.write(id, &parts).await?;
+        self.records.write_if(id, &parts, condition).await?;
         parts.into_iter().for_each(|part| erasure.add(part));
         Ok(self.view(&erasure))
     }
@@ -328,7 +345,7 @@ impl ErasureService {
                     .is_ok()
             {
                 let vectors = self.writer.verified_vectors().await?;
-                self.start(id, erasure.job.scope, vectors).await?;
+                self.start(id, erasure.job.scope, vectors, None).await?;
             }
         }
         Ok(())
@@ -349,6 +366,17 @@ impl ErasureService {
                 // The region proxies its writes to a member, whose cutoff may still cover them.
                 None if erasure.unconfirmed().next().is_some() => {}
                 None => regions.push(purging),
+            }
+        }
+        for job in self.restores(&erasure.job.scope).unwrap_or_default() {
+            let is_delayed = |status: &&mut RegionStatus| {
+                status.region == job.region && status.state != RegionErasureState::Complete
+            };
+            if let Some(status) = regions.iter_mut().find(is_delayed) {
+                let id = self.engine.qualify(job.id);
+                status.waiting_for.push(format!(
+                    "waiting for restore {id} to end: see `atoll backup jobs`"
+                ));
             }
         }
         for placement in self.awaited_placements(erasure) {
@@ -376,7 +404,11 @@ impl ErasureService {
 
     fn progress(&self, erasure: &PendingErasure) -> RegionProgress {
         let nodes = self.records.nodes();
-        let is_complete = erasure.have_reached(&nodes, Stage::Compacted);
+        // The scratch space of a restore has the erased rows.
+        let has_no_scratch =
+            |jobs: Vec<BackupJobRecord>| jobs.iter().all(|job| job.region != self.identity.region);
+        let is_complete = erasure.have_reached(&nodes, Stage::Compacted)
+            && self.restores(&erasure.job.scope).is_ok_and(has_no_scratch);
         let recorded = erasure.regions.get(&self.identity.region);
         RegionProgress {
             confirmed_at: recorded.map_or_else(|| self.clock.latest_time(), |recorded| recorded.confirmed_at),

@@ -14,6 +14,7 @@ use atoll_core::model::cluster::{FeatureLevel, MemberState};
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_core::model::records::RowId;
 use atoll_core::model::records::rows::Row;
+use atoll_core::model::request::WriteRequest;
 use atoll_core::model::security::Grant;
 use atoll_core::model::services::{
     ErasureId, ErasureJob, ErasurePart, ErasureScope, PendingErasure, Receipt,
@@ -174,7 +175,17 @@ impl ErasureRecords {
 
     /// Atomically writes parts of a pending erasure.
     pub(super) async fn write(&self, id: ErasureId, parts: &[ErasurePart]) -> Result<(), RequestError> {
-        let mut writes = Vec::new();
+        self.write_if(id, parts, None).await
+    }
+
+    /// Like [`Self::write`], but includes `condition` in the transaction.
+    pub(super) async fn write_if(
+        &self,
+        id: ErasureId,
+        parts: &[ErasurePart],
+        condition: Option<WriteRequest>,
+    ) -> Result<(), RequestError> {
+        let mut writes = Vec::from_iter(condition);
         for part in parts {
             let record = erasure_part_record(id, part);
             let stored = (id, part.clone());

@@ -252,6 +252,7 @@ async fn feeds_and_erasures_cover_every_sibling() {
         events.iter().any(|event| event["siblings"][1].is_object()),
         "{events:?}"
     );
+    server.reach_peer();
     server
         .call("POST /v1/cluster/erasures?namespace=shop&prefix=k")
         .await

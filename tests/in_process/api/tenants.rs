@@ -244,6 +244,7 @@ async fn tenant_admin_erases_and_sees_only_the_tenants_data() {
     for key in [&acme, &other] {
         node.send(key, PUT).await.expect(204);
     }
+    node.server.reach_peer();
     let erase = |namespace: &str| format!("POST /v1/cluster/erasures?namespace={namespace}&all=true");
     for namespace in ["other/", "other/shop", "_iam"] {
         node.send(&acme, &erase(namespace))

@@ -180,6 +180,14 @@ impl TestServer {
         }
     }
 
+    /// Simulates a first message from `eu-west`, without which the node rejects erasures.
+    pub(crate) fn reach_peer(&self) {
+        let handles = self.node.handles();
+        for link in handles.peers.links() {
+            link.on_message(handles.clock.tick());
+        }
+    }
+
     /// Sends a request; `target` is the method and the path.
     pub(crate) async fn send(
         &self,

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use atoll_api::s3::import::{
     Source, SourceAttributes, SourceBody, SourceFuture, SourceListing, SourcePage, SourceVersion,
@@ -12,7 +13,10 @@ use atoll_api::s3::import::{
 use atoll_auth::AuthKey;
 use atoll_core::config::BackupTarget;
 use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::ids::Key;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
+use atoll_core::model::services::Stage;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_services::backup::{BackupError, BackupIo, ScratchStore};
@@ -279,6 +283,82 @@ async fn erasure_is_rejected_during_a_restore_of_its_namespace() {
         node.api(&erase, &[], "").await.expect(status);
     }
     cluster.stop_node(stalled.name).await;
+    cluster.stop().await;
+}
+
+/// Returns a cluster and the ID of a restore that makes no progress.
+async fn start_stalled_restore(target: &TempDir, nodes: usize, options: &str) -> (TestCluster, String) {
+    let io: Vec<Arc<NodeIo>> = (0..nodes).map(|_| Arc::default()).collect();
+    for io in &io {
+        io.is_stalled.store(true, Ordering::SeqCst);
+    }
+    let cluster = builder(target, READER, &io).start().await;
+    for node in cluster.nodes() {
+        until(async || node.handles().peers.levels.active() >= FeatureLevel::V3).await;
+    }
+    let restore = format!("POST /v1/cluster/backups/main/restore?namespace=shop{options}");
+    let job = cluster[0].api(&restore, &[], "").await.expect(202).json();
+    (cluster, job["id"].as_str().unwrap().to_owned())
+}
+
+async fn cancel(node: &ClusterNode, job: &str) {
+    node.write(&format!("DELETE /v1/cluster/backup-jobs/{job}"), "")
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_write_of_a_canceled_restore_is_rejected() {
+    for nodes in [1, 3] {
+        let target = tempdir().unwrap();
+        let (cluster, job) = start_stalled_restore(&target, nodes, "").await;
+        let precondition = Precondition::RestoreRunning(u64::from_str_radix(&job, 16).unwrap());
+        let addition = Operation::AddCounter { amount: 1 };
+        let write = WriteRequest::new(
+            "shop".parse().unwrap(),
+            Key::new("k").unwrap(),
+            precondition,
+            addition,
+        );
+        let request = Request::new(write.namespace.clone(), Action::Write(Transaction::single(write)));
+        let send = async |node: &ClusterNode| node.coordinator().executor.execute_direct(&request).await;
+        for node in cluster.nodes() {
+            send(node).await.unwrap().into_written().unwrap().outcome.unwrap();
+        }
+        cancel(&cluster[0], &job).await;
+        for node in cluster.nodes() {
+            let error = send(node).await.unwrap_err();
+            assert!(error.to_string().contains("no running restore"), "{error}");
+        }
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn erasure_completes_only_after_a_dry_run_has_ended() {
+    let target = tempdir().unwrap();
+    let (cluster, job) = start_stalled_restore(&target, 1, "&dry_run=true").await;
+    let node = &cluster[0];
+    let erase = "POST /v1/cluster/erasures?namespace=shop&key=k";
+    let erasure = node.api(erase, &[], "").await.expect(202).json();
+    let path = format!("GET /v1/cluster/erasures/{}", erasure["id"].as_str().unwrap());
+    let status = async || node.api(&path, &[], "").await.json();
+    until(async || {
+        let pending = node.services().erasures.records.pending().unwrap().erasures;
+        pending
+            .iter()
+            .all(|erasure| erasure.have_reached(&[node.id].into(), Stage::Compacted))
+    })
+    .await;
+    // Two rounds of the worker would complete the erasure.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let delayed = status().await;
+    assert!(
+        delayed["state"] == "pending" && delayed.to_string().contains(&job),
+        "{delayed}"
+    );
+    cancel(node, &job).await;
+    until(async || status().await["state"] == "complete").await;
     cluster.stop().await;
 }
 

@@ -4,7 +4,9 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use atoll_core::model::ids::{Key, SubKey};
+use atoll_cluster::tables::SystemTable;
+use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::ids::{Key, NodeId, SubKey};
 use atoll_core::model::records::rows::{Delta, Row};
 use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Request};
@@ -12,7 +14,9 @@ use atoll_core::model::results::QueryResult;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, Store as _};
 use serde_json::{Value, json};
+use tempfile::tempdir;
 
+use super::backup::{restore_point, run, table};
 use crate::harness::api_client::TestServer;
 use crate::harness::objects::content;
 use crate::harness::{ClusterNode, Disk, TestCluster, check, until, wait_until, write_all_types};
@@ -246,6 +250,7 @@ async fn a_newer_concurrent_value_survives_in_the_same_row() {
         .body("PUT /v1/data/shop/registers/k", SECRET)
         .await
         .expect(204);
+    server.reach_peer();
     let written_at = server.node.handles().hybrid_clock.reserve(WallTime::default(), 1);
     server
         .call("POST /v1/cluster/erasures?namespace=shop&key=k")
@@ -410,5 +415,95 @@ async fn only_a_restored_snapshot_repeats_an_erasure_and_later_conflicts_survive
     );
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(repeats(&cluster[0]).await.len(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_that_has_missed_an_erasure_cannot_write_in_the_home_region() {
+    let target = tempdir().unwrap();
+    let backup = table(&target, "region = 'eu'\ninterval_ms = 3600000");
+    let cluster = TestCluster::single_node()
+        .region("eu", 1)
+        .tables(&backup)
+        .start()
+        .await;
+    let us = cluster.node("us-1");
+    let eu = cluster.node("eu-1");
+    until(async || eu.handles().peers.levels.active() >= FeatureLevel::V3).await;
+    us.write(
+        "PUT /v1/data/shop",
+        r#"{"home_region": "us", "mode": "home_writes"}"#,
+    )
+    .await;
+    us.write("PUT /v1/data/shop/registers/k", SECRET).await;
+    cluster.converge().await;
+    run(eu, "create").await;
+    let at = restore_point(eu).await;
+    us.write("DELETE /v1/data/shop/registers/k", "").await;
+    cluster.converge().await;
+    run(eu, "create").await;
+
+    us.set_partitioned("eu", true).await;
+    erase(us, "namespace=shop&key=k").await;
+    let restore = format!("POST /v1/cluster/backups/main/restore?namespace=shop&at={at}");
+    let job = eu.api(&restore, &[], "").await.expect(202).json();
+    let job = format!("GET /v1/cluster/backup-jobs/{}", job["id"].as_str().unwrap());
+    wait_for_status(eu, &job, r#""phase":"restoring""#).await;
+    us.set_partitioned("eu", false).await;
+    until(async || eu.api(&job, &[], "").await.json()["state"] != "running").await;
+    assert_eq!(read(us, "shop/registers/k").await, "absent");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn new_data_directory_accepts_erasures_only_after_reaching_every_region() {
+    let mut cluster = TestCluster::single_node()
+        .region("eu", 1)
+        .region("ap", 1)
+        .start()
+        .await;
+    cluster.assert_writes_replicate("linked").await;
+    cluster.node("eu-1").set_partitioned("us", true).await;
+    cluster.node("ap-1").set_partitioned("us", true).await;
+    cluster
+        .node("eu-1")
+        .write("PUT /v1/data/shop/registers/k", SECRET)
+        .await;
+    cluster
+        .node("ap-1")
+        .wait_for_value("/v1/data/shop/registers/k", SECRET)
+        .await;
+    // Only the stopped region has the write.
+    cluster.stop_node("ap-1").await;
+    cluster.stop_node("eu-1").await;
+    cluster.start_new_nodes(&["eu-1"]).await;
+    let eu = cluster.node("eu-1");
+    until(async || !eu.coordinator().executor.replicas.is_resyncing()).await;
+    let request = "POST /v1/cluster/erasures?namespace=shop&key=k";
+    eu.request(request, &[], "").await.expect(503);
+    cluster.start_nodes(&["ap-1"]).await;
+    cluster.node("ap-1").set_partitioned("us", false).await;
+    let status = erase(cluster.node("eu-1"), "namespace=shop&key=k").await;
+    wait_for_completion(&cluster, &status).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn condition_on_a_system_record_fails_only_after_a_change() {
+    let cluster = TestCluster::builder().region("us", 3).start().await;
+    for node in cluster.nodes() {
+        let iam = &node.coordinator().iam;
+        let record = SystemTable::<NodeId, u8>::new("last:", NodeId::to_string).record(&node.id);
+        iam.write(record.require(None)).await.unwrap();
+        iam.write(record.put(&1)).await.unwrap();
+        iam.write(record.require(None)).await.unwrap_err();
+        let tag = iam.read(record.id()).await.unwrap().entity_tag(node.now());
+        for _ in 0..2 {
+            iam.write(record.require(tag.clone())).await.unwrap();
+        }
+        iam.write(record.put(&2)).await.unwrap();
+        iam.write(record.require(tag)).await.unwrap_err();
+    }
     cluster.stop().await;
 }

@@ -464,6 +464,7 @@ impl Call {
                 Precondition::Matches(tags) | Precondition::DiffersFrom(tags) => !tags.is_empty(),
                 Precondition::None
                 | Precondition::CurrentIs(_)
+                | Precondition::RestoreRunning(_)
                 | Precondition::Exists
                 | Precondition::Absent => false,
             };

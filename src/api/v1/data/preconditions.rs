@@ -75,7 +75,7 @@ impl ReadConditions {
     /// Returns the canonical forms of `If-Match` and `If-None-Match`, in that order.
     pub(crate) fn to_canonical(&self) -> [String; 2] {
         [&self.matches, &self.none_matches].map(|condition| match condition {
-            Precondition::None => String::new(),
+            Precondition::None | Precondition::RestoreRunning(_) => String::new(),
             Precondition::CurrentIs(version) => version.to_string(),
             Precondition::Exists | Precondition::Absent => "*".to_owned(),
             Precondition::Matches(tags) | Precondition::DiffersFrom(tags) => {

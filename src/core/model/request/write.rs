@@ -44,6 +44,9 @@ pub enum Precondition {
     /// write checks this locally, which guards a read-modify-write operation without contacting the
     /// home region.
     CurrentIs(Version),
+    /// Requires the restore with this job ID to be running (decision 0159). The coordinator of the
+    /// partition's leader checks and removes this precondition. Requires feature level 3.
+    RestoreRunning(u64),
 }
 
 impl Precondition {
@@ -58,8 +61,8 @@ impl Precondition {
             Self::Absent => tag.is_none(),
             Self::Matches(tags) => matches_any(tags),
             Self::DiffersFrom(tags) => !matches_any(tags),
-            // An entity tag cannot prove which version is current.
-            Self::CurrentIs(_) => false,
+            // An entity tag cannot prove these conditions.
+            Self::CurrentIs(_) | Self::RestoreRunning(_) => false,
         }
     }
 }
@@ -253,7 +256,7 @@ impl Transaction {
         let is_conditional = |write: &WriteRequest| {
             !matches!(
                 write.precondition,
-                Precondition::None | Precondition::CurrentIs(_)
+                Precondition::None | Precondition::CurrentIs(_) | Precondition::RestoreRunning(_)
             ) && !matches!(write.operation, Operation::UpdateUpload { .. })
         };
         self.writes.iter().any(is_conditional)
@@ -388,10 +391,12 @@ impl Transaction {
         self.writes.iter().map(WriteRequest::size_bytes).sum()
     }
 
-    /// Postpones expiration times by `waited`, because a TTL starts when the write executes.
+    /// Postpones expiration times by `waited`, because a TTL starts when the write executes. The
+    /// writes of a restore keep their times, so that a repeated restore finds no difference.
     pub fn postpone(&mut self, waited: Duration) {
         for write in &mut self.writes {
-            if let Some(expires_at) = write.expires_at_mut() {
+            let is_restored = matches!(write.precondition, Precondition::RestoreRunning(_));
+            if !is_restored && let Some(expires_at) = write.expires_at_mut() {
                 *expires_at = expires_at.plus(waited);
             }
         }

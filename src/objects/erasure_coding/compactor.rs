@@ -43,6 +43,7 @@ pub(super) struct PackSummary {
     moving_bytes: u64,
     pub(super) lost: u64,
     postponed_conversions: u64,
+    unfinalized_conversions: u64,
     reclaimable: Reclaimable,
 }
 
@@ -55,6 +56,7 @@ impl Summary for PackSummary {
         self.moving_bytes += other.moving_bytes;
         self.lost += other.lost;
         self.postponed_conversions += other.postponed_conversions;
+        self.unfinalized_conversions += other.unfinalized_conversions;
         self.reclaimable.merge(other.reclaimable);
     }
 }
@@ -72,6 +74,8 @@ impl PackSummary {
             .set_amount(UnknownKind::Packs, self.quarantined);
         let condition = RegionLayout::conversion_condition(self.postponed_conversions);
         region.conditions.set("packs/conversion", condition);
+        let condition = RegionLayout::finalization_condition(self.unfinalized_conversions);
+        region.conditions.set("packs/finalization", condition);
         *region.stats.reclaimable_packs.lock() = self.reclaimable;
         let mut tally = region.stats.tally.lock();
         tally.tiers = self.tiers;
@@ -288,9 +292,11 @@ impl Compactor {
             return self.dispose(inspection, scan).await;
         }
         let postponed = scan.layout.postponed_conversions;
+        let unfinalized = scan.layout.unfinalized_conversions;
         let should_convert = |stripe| scan.layout.should_convert(pack.tier, pack.id, stripe);
         let is_converted = pack.stripe.as_ref().is_some_and(should_convert);
         scan.visit.summary.postponed_conversions = scan.layout.postponed_conversions - postponed;
+        scan.visit.summary.unfinalized_conversions = scan.layout.unfinalized_conversions - unfinalized;
         let live_bytes: u64 = inspection
             .live()
             .map(|(_, extent, _)| u64::from(extent.stored_len))

@@ -111,7 +111,9 @@ impl RegionView {
         Self {
             custody: Custody::of(region),
             nodes: nodes.collect(),
-            is_finalized: region.describes_packs(),
+            // The cluster may have been finalized since `layout` was created. The recount that
+            // converts 2+1 stripes must wait for a layout that allows the conversion.
+            is_finalized: !layout.may_have_old_nodes,
         }
     }
 

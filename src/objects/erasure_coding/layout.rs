@@ -38,8 +38,10 @@ pub struct RegionLayout {
     urgent_growth_budget: u64,
     /// Number of stripes that would gain redundancy from a conversion, but exceed the budget.
     pub(super) postponed_conversions: u64,
+    /// Number of 2+1 stripes whose conversion waits for the finalization of the upgrade.
+    pub(super) unfinalized_conversions: u64,
     /// Whether nodes of Atoll 1.0 may be running, whose automatic scheme can be 2+1.
-    may_have_old_nodes: bool,
+    pub(super) may_have_old_nodes: bool,
 }
 
 /// Returns the space on a node's disks that exceeds `free_percent` of their size.
@@ -99,6 +101,7 @@ impl RegionLayout {
             growth_budget: u64::MAX,
             urgent_growth_budget: u64::MAX,
             postponed_conversions: 0,
+            unfinalized_conversions: 0,
             may_have_old_nodes: region.levels.active() < FeatureLevel::V3,
         };
         for (node, report) in reports {
@@ -204,7 +207,12 @@ impl RegionLayout {
                 && layout.coding == Coding::Auto
                 && grows
                 && stripe.scheme == Scheme::new(2, 1);
-            layout.scheme() == Some(best) && !would_be_reverted
+            let is_current = layout.scheme() == Some(best);
+            if is_current && would_be_reverted {
+                self.unfinalized_conversions += u64::from(adds_redundancy);
+                return false;
+            }
+            is_current
         } else {
             // No node can take over the lost shards, so only a narrower scheme restores redundancy.
             adds_redundancy
@@ -237,6 +245,18 @@ impl RegionLayout {
                 "the disks have too little free space to raise the redundancy of {count} stripes"
             ),
             remedy: "add disks or nodes, or delete objects; see `atoll storage status`".to_owned(),
+        })
+    }
+
+    /// Describes the conversions that [`Self::should_convert`] has rejected until finalization.
+    pub(crate) fn finalization_condition(count: u64) -> Option<Condition> {
+        (count > 0).then(|| Condition {
+            subject: Subject::Shards,
+            severity: Severity::Notice,
+            summary: format!("{count} stripes keep the 2+1 scheme until the upgrade is finalized"),
+            remedy: "They survive one loss. Upgrade all nodes and run `atoll upgrade finalize` to convert \
+                     them, which takes up to twice the space."
+                .to_owned(),
         })
     }
 }

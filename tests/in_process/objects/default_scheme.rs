@@ -1,7 +1,9 @@
 //! Tests that regions reach and keep the redundancy of the default erasure coding scheme.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::objects::{Pack, Scheme};
 use atoll_node::NodePorts;
 use atoll_runtime::env::ColdTier;
@@ -52,8 +54,8 @@ async fn assert_readable(node: &ClusterNode, key: &str) {
 }
 
 /// Returns a stopped region with default settings and a 2+1 stripe, as Atoll 1.0 wrote it.
-async fn region_with_old_stripe() -> TestCluster {
-    let mut cluster = region(3).erasure_coding("2+1").start_with_bucket().await;
+async fn region_with_old_stripe(builder: ClusterBuilder) -> TestCluster {
+    let mut cluster = builder.erasure_coding("2+1").start_with_bucket().await;
     upload(&cluster[0], "a", "STANDARD").await;
     wait_for_scheme(cluster.nodes(), Some(Scheme::new(2, 1))).await;
     for name in NODES {
@@ -63,22 +65,46 @@ async fn region_with_old_stripe() -> TestCluster {
     cluster
 }
 
+fn is_reported(cluster: &TestCluster, text: &str) -> bool {
+    let nodes = cluster.nodes().iter();
+    let mut conditions = nodes.flat_map(|node| node.handles().conditions.all());
+    conditions.any(|condition| condition.summary.contains(text))
+}
+
+#[tokio::test]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn old_stripes_are_reported_until_the_upgrade_is_finalized() {
+    let is_upgraded = Arc::new(AtomicBool::new(false));
+    let shared = Arc::clone(&is_upgraded);
+    let builder = region(3).ports(move |_, mut ports| {
+        if !shared.load(Ordering::Relaxed) {
+            ports.supported_level = FeatureLevel::COMMIT_CHECKSUMS;
+        }
+        ports
+    });
+    let mut cluster = region_with_old_stripe(builder).await;
+    is_upgraded.store(true, Ordering::Relaxed);
+    cluster.start_nodes(&NODES).await;
+    until(async || is_reported(&cluster, "2+1")).await;
+    wait_for_scheme(cluster.nodes(), Some(Scheme::new(2, 1))).await;
+
+    let finalize = "POST /v1/cluster/upgrade/finalize";
+    until(async || cluster[0].request(finalize, &[], "").await.status == 200).await;
+    wait_for_scheme(cluster.nodes(), Some(Scheme::new(1, 2))).await;
+    until(async || !is_reported(&cluster, "2+1")).await;
+    cluster.stop().await;
+}
+
 #[tokio::test]
 async fn old_stripes_are_converted_to_survive_two_losses() {
-    let mut cluster = region_with_old_stripe().await;
+    let mut cluster = region_with_old_stripe(region(3)).await;
     cluster.disk("us-1").shards.set_used_percent(85);
     cluster.start_nodes(&NODES).await;
-    let reports_space = |node: &ClusterNode| {
-        let conditions = node.handles().conditions.all();
-        conditions
-            .iter()
-            .any(|condition| condition.summary.contains("too little free space"))
-    };
-    until(async || cluster.nodes().iter().any(reports_space)).await;
+    until(async || is_reported(&cluster, "too little free space")).await;
 
     cluster.disk("us-1").shards.set_used_percent(50);
     wait_for_scheme(cluster.nodes(), Some(Scheme::new(1, 2))).await;
-    until(async || !cluster.nodes().iter().any(reports_space)).await;
+    until(async || !is_reported(&cluster, "too little free space")).await;
     cluster[0].disk.shards.clear();
     cluster[1].disk.shards.clear();
     assert_readable(&cluster[0], "a").await;
@@ -87,7 +113,7 @@ async fn old_stripes_are_converted_to_survive_two_losses() {
 
 #[tokio::test]
 async fn stripe_regains_redundancy_on_mostly_full_disks() {
-    let mut cluster = region_with_old_stripe().await;
+    let mut cluster = region_with_old_stripe(region(3)).await;
     cluster.disk("us-1").shards.set_used_percent(73);
     cluster.disk("us-2").shards.set_used_percent(90);
     cluster.start_nodes(&NODES).await;

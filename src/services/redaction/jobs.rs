@@ -102,6 +102,8 @@ impl ErasureService {
         let no_new_restore = last_restore.require(row.and_then(|row| row.entity_tag(self.clock.now())));
         self.check_no_restore(&scope)?;
         let vectors = self.writer.verified_vectors().await?;
+        // Nodes of version 1.0.0 submit restores without changing the record of the last restore.
+        self.check_no_restore(&scope)?;
         let dropped = self.dropped_through(admin.tenant);
         check_limits(&self.records.pending()?.erasures, admin.tenant, dropped)?;
         let id = ErasureId::new(self.clock.now(), self.entropy.next_u64());

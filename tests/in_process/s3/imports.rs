@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::tempdir;
 
-use crate::harness::{ClusterNode, TestCluster, check, wait_until};
+use crate::harness::{ClusterNode, TestCluster, check, s3_client, wait_until};
 
 const PATH: &str = "/v1/cluster/import?namespace=photos";
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
@@ -112,6 +112,12 @@ async fn run(node: &ClusterNode, request: Value, state: &str) -> Value {
     import
 }
 
+/// A conditional write would first bring the key's copies in line with the source.
+async fn assert_conditional_write_is_rejected(node: &ClusterNode, condition: (&str, &str)) {
+    let response = s3_client::send(node, "PUT /photos/a", &[condition], "new").await;
+    response.expect(503);
+}
+
 /// Detaches the bucket, and returns the days of the objects that it has.
 async fn detach(node: &ClusterNode) -> Vec<u8> {
     node.api(&format!("DELETE {PATH}&force=true"), &[], "")
@@ -136,6 +142,7 @@ async fn emptied_source_deletes_no_copy() {
         import["message"].as_str().unwrap().contains("--max-delete 4"),
         "{import}"
     );
+    assert_conditional_write_is_rejected(&cluster[0], ("if-match", "\"2\"")).await;
     assert_eq!(detach(&cluster[0]).await, [2; 4]);
     cluster.stop().await;
 }
@@ -148,6 +155,7 @@ async fn rolled_back_source_replaces_no_copy() {
         run(&cluster[0], json!({}), "succeeded").await["counts"]["extra"],
         2
     );
+    assert_conditional_write_is_rejected(&cluster[0], ("if-none-match", "*")).await;
     run(&cluster[0], json!({"prune": true}), "failed").await;
     assert_eq!(detach(&cluster[0]).await, [2, 2, 3, 2]);
     cluster.stop().await;

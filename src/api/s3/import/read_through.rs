@@ -16,12 +16,14 @@ use atoll_core::model::objects::object::NULL_VERSION;
 use atoll_core::model::request::{Operation, Precondition};
 use atoll_core::model::results::{ObjectPage, ObjectView};
 use atoll_runtime::admission::Admission;
+use atoll_services::jobs::JobState;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 
+use crate::s3::import::admin::progress_of;
 use crate::s3::import::copy::{VersionCopy, prune};
 use crate::s3::import::download::{Download, Verifier, describe, part_sizes};
 use crate::s3::import::history::{Entry, Presence};
@@ -36,6 +38,14 @@ use crate::s3::security::guard;
 const ATTEMPTS_MAX: usize = 4;
 /// Time for which a read waits for the source before it uses an existing copy.
 const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the error for a write that would first have to delete the only copy of a version.
+fn copy_is_protected() -> ImportError {
+    ImportError::Cluster(RequestError::unavailable(
+        "the bucket is being imported, and its source no longer has the version that Atoll has copied, \
+         so nothing was changed: check `atoll import status`, and repeat or cancel the import",
+    ))
+}
 
 /// The data of an object version.
 pub(in crate::s3) type ObjectData = BoxStream<'static, Result<Bytes, RequestError>>;
@@ -263,6 +273,9 @@ impl ReadThrough {
         }
         for _ in 0..ATTEMPTS_MAX {
             let history = history_of(&self.importer, key.as_str()).await?;
+            if !history.obsolete.is_empty() && self.has_failed_run()? {
+                return Err(copy_is_protected());
+            }
             prune(&self.importer, &history, |_| true).await?;
             let Some(entry) = history.find(id.map(client_version_id).as_deref()) else {
                 return Ok(());
@@ -275,6 +288,7 @@ impl ReadThrough {
                 counts: &mut counts,
             };
             let result = match &entry.presence {
+                Presence::Pending(pending) if pending.is_rollback() => Err(copy_is_protected()),
                 Presence::Pending(pending) => copy.copy(pending, admission).await,
                 // The source may have locked the version since it was copied.
                 Presence::Copied(version) if id.is_some() && !version.is_delete_marker => {
@@ -292,6 +306,13 @@ impl ReadThrough {
             }
         }
         Err(ImportError::Outdated)
+    }
+
+    /// Returns whether the latest run has failed, as it does if the source was emptied.
+    fn has_failed_run(&self) -> Result<bool, RequestError> {
+        let importer = &self.importer;
+        let progress = progress_of(&importer.api, &importer.bucket, &importer.import)?;
+        Ok(progress.state == JobState::Failed)
     }
 
     /// Returns the sub-key of a version that has not been copied, and whether it is a delete marker.

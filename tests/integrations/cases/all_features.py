@@ -27,7 +27,6 @@ from cases.storage import ColdStore, storage
 
 # EAST has three nodes, and SOUTH is a secondary.
 FOUNDERS = EAST, WEST, SOUTH = "us-east", "eu-west", "ap-south"
-HUBS = {SOUTH: [WEST, EAST], "af-south": [EAST, WEST]}
 AUDIT = "[audit]\ndata = true\n"
 # The arguments that select each backup, and the data sets that are restored from it.
 BACKUPS = (["main"], ("shop", "photos")), (["placed", "--placement", "atlantic"], ("patients", "scans"))
@@ -82,7 +81,7 @@ class AllFeatures:
 
     # Setup
 
-    def start_cluster(self, name, atoll, tables, objects, backup_options, added=(), over_relay=False):
+    def start_cluster(self, name, atoll, tables, objects, backup_options, hubs, added=(), over_relay=False):
         """Creates the cluster, and restarts it with security, the relay and the addresses of the `added` regions."""
         sandbox, regions = self.sandbox, (*FOUNDERS, *added)
         self.cold, self.provider = ColdStore(sandbox), Mock(sandbox)
@@ -94,7 +93,7 @@ class AllFeatures:
             self.all_nodes = [node for node in cluster.nodes if node.region == EAST or node.name.endswith("-1")]
             for node in self.all_nodes:
                 node.options = 'disks = [{ path = "disk1" }, { path = "disk2" }, { path = "disk3", class = "warm" }]\n'
-            cluster.atoll, cluster.regions, cluster.hubs, cluster.objects = atoll, FOUNDERS, HUBS, objects
+            cluster.atoll, cluster.regions, cluster.hubs, cluster.objects = atoll, FOUNDERS, hubs, objects
             cluster.nodes = [node for node in self.all_nodes if node.region in FOUNDERS]
 
         cluster = self.cluster = sandbox.cluster(name, KEY_FILES + tables + AUDIT, regions, 3, 4, prepare=prepare)

@@ -9,7 +9,7 @@ import shutil
 import signal
 import time
 
-from cases.all_features import EAST, WEST, AllFeatures
+from cases.all_features import EAST, SOUTH, WEST, AllFeatures
 from harness import MIB, case, check, note
 from cases.soak_load import RETRY_SECONDS
 from cases.soak_usage import PLATEAU_SECONDS_MIN, Usage, disk_usage, process_usage
@@ -17,6 +17,7 @@ from cases.storage import destroy, shard_files
 
 # The share of the run after which each further region is added.
 ADDED = {"sa-east": 0.08, "af-south": 0.2}
+HUBS = {SOUTH: [WEST, EAST], "af-south": [EAST, WEST]}
 # A restart would hide a leak.
 NEVER_KILLED = ("us-east-1", "sa-east-1")
 
@@ -218,7 +219,7 @@ class Soak(AllFeatures):
 def soak(sandbox):
     test = Soak(sandbox)
     note(f"data and logs are in {sandbox.directory}, and samples in {sandbox.options.samples}")
-    test.start_cluster("soak", sandbox.options.atoll, TABLES, OBJECTS, BACKUP, ADDED, over_relay=True)
+    test.start_cluster("soak", sandbox.options.atoll, TABLES, OBJECTS, BACKUP, HUBS, ADDED, over_relay=True)
     test.create_keys()
     test.create_data()
     test.attempt(test.run)

@@ -15,7 +15,7 @@ from unittest import mock
 
 from botocore.exceptions import ClientError
 from cases import access_logs
-from cases.all_features import BACKUPS, EAST, FOUNDERS, WEST, AllFeatures
+from cases.all_features import BACKUPS, EAST, FOUNDERS, SOUTH, WEST, AllFeatures
 from cases.backups import restore
 from cluster import TIMEOUT_SECONDS, Skipped, command, until
 from cases.console import Console
@@ -36,6 +36,8 @@ pack_interval_ms = 10000
 """
 OBJECTS = "lifecycle_day_ms = 30000, lifecycle_interval_ms = 15000, garbage_grace_ms = 600000, access_log_interval_ms = 5000"
 BACKUP = {"interval_ms": 15_000}
+# The traffic between SOUTH and WEST crosses a hub.
+HUBS = {SOUTH: [EAST]}
 
 RETRYABLE_STATUSES = ("429", "503", "504")
 # Limit on a request's delay, in addition to the time for which a node was down during the request.
@@ -83,7 +85,7 @@ class Upgrade(AllFeatures):
         self.restarts, self.longest_delay, self.retries = [], 0, 0
 
     def create_cluster(self):
-        self.start_cluster("upgrade", self.old, TABLES, OBJECTS, BACKUP)
+        self.start_cluster("upgrade", self.old, TABLES, OBJECTS, BACKUP, HUBS)
         self.create_keys()
         # The cluster was restarted, possibly before it had finalized itself.
         self.admin("upgrade", "finalize")
@@ -240,7 +242,7 @@ class Upgrade(AllFeatures):
                 problems.append(f"{delay.node} took {delay.seconds:.0f} s until {delay.description}: {delay.failures[-1:]}")
         longest = max((delay.seconds for delay in found), default=0)
         self.longest_delay, self.retries = max(self.longest_delay, longest), self.retries + reasons.total()
-        note(f"{phase}: the longest request took {longest:.1f} s with its retries; failed attempts: {dict(reasons)}")
+        note(f"{phase}: the longest retried request took {longest:.1f} s; failed attempts: {dict(reasons)}")
         self.attempt(check, not problems, "\n    ".join([f"{phase}: {len(problems)} requests failed or stalled", *problems[:10]]))
 
     # Backups

@@ -183,7 +183,8 @@ impl AccessLogBuffer {
             self.changed.notify_one();
             let id = new_id();
             if let Some(id) = id {
-                self.journal.append(id, 0, AccessLogEntry::Stream(stream.clone()));
+                self.journal
+                    .append(id, 0, &AccessLogEntry::Stream(stream.clone()));
             }
             AccessLogBatch::new(id, stream.clone())
         });
@@ -191,7 +192,7 @@ impl AccessLogBuffer {
         if let Some(id) = batch.id {
             let line = line.to_owned();
             self.journal
-                .append(id, batch.records, AccessLogEntry::Record { source, line });
+                .append(id, batch.records, &AccessLogEntry::Record { source, line });
         }
         if batch.bytes >= self.object_bytes
             && let Some(full) = tenant.open.remove(stream)

@@ -90,8 +90,8 @@ impl AccessLogJournal {
     }
 
     /// Queues an entry. Position 0 is the stream, and the records count from 1.
-    pub(super) fn append(&self, batch: u64, position: u64, entry: AccessLogEntry) {
-        let value = codec::encode_versioned(ENTRY_FORMAT, &entry);
+    pub(super) fn append(&self, batch: u64, position: u64, entry: &AccessLogEntry) {
+        let value = codec::encode_versioned(ENTRY_FORMAT, entry);
         let key = AccessLogKey { batch, position };
         self.queue.lock().entries.insert(key, value);
         self.changed.notify_one();
@@ -117,7 +117,7 @@ impl AccessLogJournal {
         batch: u64,
         key: &str,
     ) -> Result<(), StoreError> {
-        self.append(batch, KEY_POSITION, AccessLogEntry::Key(key.to_owned()));
+        self.append(batch, KEY_POSITION, &AccessLogEntry::Key(key.to_owned()));
         while self.write_entries(committer, batch..=batch).await? {}
         commit(committer, WriteSet::new(), Durability::Synced).await
     }

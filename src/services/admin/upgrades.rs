@@ -17,7 +17,7 @@ use atoll_core::model::cluster::{FeatureLevel, LevelState, PeerNode};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_runtime::wait::{RetryPolicy, Subscription};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Interval between attempts while a finalization waits for a node.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,6 +25,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum wait for one node's report. Allows for a round trip and a slow fsync.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time that a finalization waits for a restarted node to connect before it is rejected.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between surveys during that time.
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between attempts while requests wait for a new node's level.
 const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -63,6 +67,12 @@ impl UpgradeSurvey {
     fn outdated(&self) -> Option<String> {
         let is_outdated = |release: &Release| release.supported < self.target;
         self.names(|node| node.state.is_some() && node.release.as_ref().is_some_and(is_outdated))
+    }
+
+    /// Returns whether only unresponsive nodes prevent a finalization from starting.
+    fn is_blocked_by_unresponsive_node(&self) -> bool {
+        let can_start = self.state.active < self.target && !self.state.is_finalizing();
+        can_start && self.outdated().is_none() && self.nodes.iter().any(|node| node.state.is_none())
     }
 
     /// Lists the nodes that have not confirmed the first phase.
@@ -162,13 +172,28 @@ impl Upgrades {
         survey
     }
 
+    /// Repeats the survey while a node may still be connecting. A restarted node passes its readiness
+    /// probe before all of its links are up, especially the links through a hub.
+    async fn survey_after_restarts(&self, deadline: Instant) -> UpgradeSurvey {
+        let started = Instant::now();
+        // The finalization needs the rest of the time.
+        let wait_max = RECONNECT_TIMEOUT.min(deadline.saturating_duration_since(started) / 2);
+        loop {
+            let survey = self.survey().await;
+            if !survey.is_blocked_by_unresponsive_node() || started.elapsed() >= wait_max {
+                return survey;
+            }
+            sleep(RECONNECT_POLL_INTERVAL).await;
+        }
+    }
+
     /// Raises the cluster to the highest feature level of its nodes. Idempotent.
     ///
     /// # Errors
     /// Fails without changes if a node is outdated or unreachable. If a node fails after that
     /// check, returns an unknown outcome at `deadline` and continues in the background.
     pub async fn finalize(&self, deadline: Instant) -> Result<UpgradeSurvey, RequestError> {
-        let survey = self.survey().await;
+        let survey = self.survey_after_restarts(deadline).await;
         if let Some(obstacle) = survey.obstacle().filter(|_| !survey.state.is_finalizing()) {
             return Err(RequestError::Conflict(format!("{obstacle}; nothing was changed")));
         }

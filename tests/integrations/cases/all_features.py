@@ -97,6 +97,10 @@ class AllFeatures:
             cluster.nodes = [node for node in self.all_nodes if node.region in FOUNDERS]
 
         cluster = self.cluster = sandbox.cluster(name, KEY_FILES + tables + AUDIT, regions, 3, 4, prepare=prepare)
+        # An unfinished initial resync would wait for the `added` regions after the restart.
+        for node in cluster.nodes:
+            retry(f"{node.name} has finished its initial resync", lambda: node.get("/health/region"))
+        cluster.converge()
         cluster.kill_all()
         self.nodes, self.first, ca = cluster.nodes, cluster.nodes[0], str(cluster.certificates / "ca.pem")
         cluster.regions, cluster.nodes = regions, self.all_nodes

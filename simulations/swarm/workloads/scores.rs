@@ -34,8 +34,6 @@ const TYPES: [[&str; 3]; 2] = [["sorted_set", "member", "score"], ["map", "field
 const BASE: u64 = 4;
 /// Keeps every score exact in a 64-bit float.
 const CHANGES_MAX: usize = 24;
-/// A drop is exact only if a replica makes at most eight concurrent increments (decision 0155).
-const CHANGES_WITH_DROPS_MAX: usize = 10;
 /// Maximum number of changes that are sent at once.
 const BURST_MAX: u64 = 3;
 /// A TTL that outlasts all clock jumps and suspensions.
@@ -285,14 +283,9 @@ async fn fill_group(context: &Context, key: String) -> Group {
         reads: Vec::new(),
     };
     let can_drop = context.rng().percent(60);
-    let capacity = if can_drop {
-        CHANGES_WITH_DROPS_MAX
-    } else {
-        CHANGES_MAX
-    };
-    while group.changes.len() < capacity && context.pause(PAUSE).await {
+    while group.changes.len() < CHANGES_MAX && context.pause(PAUSE).await {
         let first = group.changes.len();
-        let end = capacity.min(first + context.rng().between(1, BURST_MAX) as usize);
+        let end = CHANGES_MAX.min(first + context.rng().between(1, BURST_MAX) as usize);
         let burst = join_all((first..end).map(|number| group.change(context, number, can_drop))).await;
         group.changes.extend(burst);
         let read = context.send(Target::Any, &group.read(NAMESPACE)).await;

@@ -77,7 +77,7 @@ pub const DEV_NODES_MAX: usize = 9;
 pub const OPERATIONS_PER_REQUEST_MAX: usize = 1000;
 
 /// Maximum number of requested changes in one commit. The fsync is fully amortized at this size, so
-/// larger commits gain nothing. Each write can also restart an expired collection, which at most
+/// larger commits gain nothing. Each write can also maintain the TTL of a collection, which at most
 /// doubles the number.
 pub const COMMIT_CHANGES_MAX: usize = 1024;
 

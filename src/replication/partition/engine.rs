@@ -220,7 +220,7 @@ impl PartitionEngine {
                 let bytes = if is_write_due {
                     0
                 } else {
-                    engine.take_commits(builder, &mut waiters, &space)?
+                    engine.take_commits(builder, &mut waiters, &space, now)?
                 };
                 engine.take_writes(builder, &mut waiters, &space, bytes, now)
             }),
@@ -309,6 +309,7 @@ impl PartitionEngine {
         builder: &mut EntryBuilder<'_>,
         waiters: &mut Waiters,
         space: &Space,
+        now: WallTime,
     ) -> Result<usize, EntryError> {
         let mut changes = 0;
         let mut bytes = 0;
@@ -340,6 +341,7 @@ impl PartitionEngine {
                     if next.commit.origin.region == self.services.region() {
                         builder.record_loss(Some(next.commit.origin.incarnation));
                     }
+                    bytes += self.sweep_before(builder, &next.commit, now)?;
                     builder.add_commit(next)?;
                 }
             }

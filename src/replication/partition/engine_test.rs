@@ -9,7 +9,8 @@ use atoll_core::model::partitions::partition_of;
 use atoll_core::model::records::change::{
     Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces,
 };
-use atoll_core::model::records::{RecordId, RecordType};
+use atoll_core::model::records::rows::{Collection, FieldUpdate, Number};
+use atoll_core::model::records::{Preparation, RecordId, RecordType, Workspace};
 use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRejection, WriteRequest};
 use atoll_core::model::time::Hlc;
 use atoll_runtime::admission::{Admissions, PoolShare, ShareKind};
@@ -20,6 +21,7 @@ use futures_util::FutureExt as _;
 use super::*;
 use crate::partition::apply_queue::ApplyQueue;
 use crate::partition::message::CommitOrigin;
+use crate::partition::reading::LiveRowReader;
 use crate::test_kit::{P, TestNode, dot};
 
 /// Returns a value of just under a quarter of the maximum commit size.
@@ -132,6 +134,58 @@ async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
     }
     assert_eq!(entries, [vec!["eu", "eu"], vec!["us"], vec!["eu"]]);
     assert!(response.try_recv().unwrap().unwrap().outcome.is_ok());
+}
+
+#[tokio::test]
+async fn drop_is_exact_if_concurrent_increments_arrive_before_the_sweep() {
+    let services = test_services(&[("eu", 1)]).await;
+    let now = services.clock.now();
+    let store = services.database.store.as_ref();
+    let RecordId { namespace, key, .. } = test_record(&services);
+    let request =
+        |operation| WriteRequest::new(namespace.clone(), key.clone(), Precondition::None, operation);
+    let member = SubKey::new("m").unwrap();
+    let update = FieldUpdate {
+        increment: vec![(member.clone(), Number::Integer(1))],
+        ..FieldUpdate::default()
+    };
+    let increment = request(Operation::update_fields(Collection::Map, update));
+
+    let eu = dot("eu", 1).replica;
+    let rows = StoredRows { store, partition: P };
+    let mut workspace = Workspace::new(&rows);
+    let [observed, concurrent] = [(0, 100), (100, 40)].map(|(seq, count)| {
+        let vector = VersionVector::from_iter([dot("eu", seq)]);
+        let mut preparation = Preparation::begin(eu, &vector, Hlc(seq + 1), now);
+        for _ in 0..count {
+            preparation.execute(&mut workspace, &increment).unwrap().unwrap();
+        }
+        EncodedCommit::from(preparation.finish().unwrap())
+    });
+
+    let mut engine = test_engine(&services);
+    let (mut dropping, _response) = pending_write(&increment.record(), 0);
+    dropping.transaction.writes = vec![request(Operation::Drop(Collection::Map))];
+    engine.pending.push_back(dropping);
+    let origin = CommitOrigin {
+        region: eu.region,
+        receipts: None,
+    };
+    // The first entry has the observed increments and then the drop.
+    for commit in [observed, concurrent] {
+        engine.offer(&origin, vec![commit], now, services.clock.tick());
+        while let PartitionCommand::Write(writes, _) = engine.next(now) {
+            store.write(&[writes], Durability::Synced).unwrap();
+            engine.on_written(Ok(()));
+        }
+    }
+    let reader = LiveRowReader {
+        store,
+        partition: P,
+        now,
+    };
+    let row = reader.row(&increment.record().sub_row(member)).unwrap();
+    assert_eq!(row.json().unwrap(), "40");
 }
 
 #[tokio::test]

@@ -13,7 +13,9 @@ use atoll_core::model::objects::{LifecycleRules, PackChange};
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::partitions::repair::{Repair, RowRepair};
 use atoll_core::model::partitions::{AgedOutcome, Redaction, ResyncStep};
+use atoll_core::model::records::change::Commit;
 use atoll_core::model::replication::LogTruncation;
+use atoll_core::model::request::WriteRequest;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::Store;
@@ -109,6 +111,34 @@ impl Maintenance {
             }
         }
         Ok(())
+    }
+}
+
+impl PartitionEngine {
+    /// Sweeps the members that this region has dropped and that a remote commit increments, so that
+    /// the drop cancels exactly the increments that it has observed (decision 0166). Returns the
+    /// approximate size of the sweeps.
+    pub(super) fn sweep_before(
+        &self,
+        builder: &mut EntryBuilder<'_>,
+        remote: &Commit,
+        now: WallTime,
+    ) -> Result<usize, EntryError> {
+        let services = &self.services;
+        let sweeps = builder.sweeps_before(remote, services.region())?;
+        let may_commit = || {
+            remote.origin.region != services.region()
+                && services.local_replica.is_confirmed()
+                && services.peers.local_state() == Some(MemberState::Active)
+                && !services.local_replica.delays_writes(self.partition)
+        };
+        if sweeps.is_empty() || !may_commit() {
+            return Ok(0);
+        }
+        services.partitions.mark_timestamps_pending(self.partition);
+        let hlc = services.hybrid_clock.reserve(now, sweeps.len() as u64);
+        builder.add_sweeps(self.replica(), hlc, now, &sweeps)?;
+        Ok(sweeps.iter().map(WriteRequest::size_bytes).sum())
     }
 }
 

@@ -120,7 +120,6 @@ impl LiveRowReader<'_> {
                     size: Some(self.size(record, marker, usize::MAX)?),
                     ..CollectionPage::default()
                 },
-                _ if marker.is_some_and(|marker| marker.has_expired(self.now)) => CollectionPage::default(),
                 Selection::Names(names) => self.by_name(record, names, marker)?,
                 Selection::Scores(scores) if marker.is_some_and(|marker| marker.hides_values(self.now)) => {
                     self.by_visible_score(record, scores, marker)?
@@ -270,11 +269,9 @@ impl LiveRowReader<'_> {
             Some(Summary::Transient { count, transient }) => (count, transient),
             _ => (0, 0),
         };
-        if marker.is_some_and(|marker| marker.has_expired(self.now)) {
-            return Ok(0);
-        }
         let has_drops = marker.is_some_and(|marker| marker.hides_values(self.now));
-        if !has_drops && transient == u64::from(marker.is_some()) {
+        let is_marker_transient = marker.is_some_and(|marker| !marker.is_tombstone());
+        if !has_drops && transient == u64::from(is_marker_transient) {
             return Ok(stored);
         }
         let mut size = 0;

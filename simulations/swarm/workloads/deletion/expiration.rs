@@ -55,7 +55,7 @@ const RECORDS: &str = "expiring-records";
 const TTL_SCENARIOS: usize = 8;
 
 /// Returns the earliest true time at which a period may end if it runs from `start`.
-pub(super) fn end_of(start: &Operation, period: Duration) -> WallTime {
+fn end_of(start: &Operation, period: Duration) -> WallTime {
     start.sent_at.plus(period).minus(CLOCK_ERROR)
 }
 

@@ -11,14 +11,13 @@ use futures_util::future::join;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::expiration::{CLOCK_ERROR, are_periods_exact, end_of};
+use super::expiration::{CLOCK_ERROR, are_periods_exact};
 use super::{await_finalization, await_purged, scatter};
 use crate::evidence::Moment;
 use crate::swarm::expectations::Operation;
 use crate::swarm::faults::clocks::CLOCK_SYNC_TIME;
 use crate::swarm::operator::nodes::lost_writes::Recoveries;
 use crate::swarm::{Activity, Call, Container, Context, Definition, Feature, Key, Outcome, Property};
-use crate::world::time;
 
 pub const RENEWALS: Definition = Definition {
     excludes: &[Feature::ClusterClockJumps],
@@ -28,6 +27,8 @@ pub const RENEWALS: Definition = Definition {
 
 const NAMESPACE: &str = "renewals";
 const SHORT: Duration = Duration::from_secs(2);
+/// Time after the end of a TTL by which every clock has passed that end.
+const LATE_MARGIN: Duration = CLOCK_ERROR.saturating_mul(4);
 /// A TTL that outlasts all clock jumps and suspensions.
 const LONG: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The member or field whose survival is checked. It has the value 1, like every other record.
@@ -36,8 +37,13 @@ const PART: &str = "kept";
 const RIVAL_AMOUNT: u64 = 2;
 const SHORTENED_PERCENT: u64 = 20;
 const REMOVED_PERCENT: u64 = 30;
-/// Number of counters that receive an addition while another region sets their TTL.
-const COUNTER_RACES: usize = 4;
+/// The types of the records that receive a write while another region may have an undelivered TTL.
+const LATE_WRITES: [(&str, Scope); 4] = [
+    ("counter", Scope::Record),
+    ("set", Scope::Collection),
+    ("map", Scope::Collection),
+    ("sorted_set", Scope::Collection),
+];
 
 /// The part of a record that has the TTL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -238,21 +244,23 @@ async fn race_extension(context: &Context, record: Record) -> Option<Fate> {
     })
 }
 
-/// Adds to a counter without a TTL, while another client sets the TTL. The counter must expire.
-async fn race_addition(context: &Context) -> Option<Fate> {
-    let record = Record::new(context, ("counter", Scope::Record));
+/// Writes without a TTL after the record's TTL has ended, in a region that may not have received
+/// the TTL. The write must survive.
+async fn race_late_write(context: &Context, record: Record) -> Option<Fate> {
     let started = context.now();
-    let addition = [record.write(context, PART, RIVAL_AMOUNT, None)];
-    let add = async {
-        let added = record.send_batch(context, &addition).await;
-        (added, time::true_time())
-    };
-    let (created, (added, added_by)) = join(Box::pin(record.create(context)), Box::pin(add)).await;
-    // An addition after the expiration starts a counter without a TTL.
-    (added_by < end_of(&created, SHORT)).then(|| Fate {
+    let expire = record.address(json!({"op": "expire", "ttl_seconds": SHORT.as_secs()}));
+    let early = [record.write(context, "rival", RIVAL_AMOUNT, None), expire];
+    let created = record.send_batch(context, &early).await;
+    if created.outcome() != Outcome::Acknowledged || !are_periods_exact(context) {
+        return None;
+    }
+    context.sleep(SHORT + LATE_MARGIN).await;
+    let late = [record.write(context, PART, 1, None)];
+    let written = record.send_batch(context, &late).await;
+    (written.outcome() == Outcome::Acknowledged).then(|| Fate {
         record,
-        is_kept: false,
-        causes: vec![created, added],
+        is_kept: true,
+        causes: vec![written],
         started,
     })
 }
@@ -276,12 +284,13 @@ impl Activity for Renewals {
                 let record = Record::new(context, TARGETS[number % TARGETS.len()]);
                 Box::pin(race_extension(context, record)).await
             } else {
-                Box::pin(race_addition(context)).await
+                let record = Record::new(context, LATE_WRITES[number % LATE_WRITES.len()]);
+                Box::pin(race_late_write(context, record)).await
             };
             self.fates.lock().extend(fate);
             Ok(())
         };
-        scatter(context, extensions + COUNTER_RACES, race).await?;
+        scatter(context, extensions + 2 * LATE_WRITES.len(), race).await?;
         if context.plan().has(Feature::ClockJumps) {
             context.healed().await;
             context.sleep(CLOCK_SYNC_TIME).await;

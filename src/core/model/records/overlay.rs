@@ -8,6 +8,7 @@
 mod objects;
 mod preparation;
 mod read_limits;
+mod sweeps;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, btree_map};

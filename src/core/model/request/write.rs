@@ -377,7 +377,7 @@ impl Transaction {
         changes.sum()
     }
 
-    /// Like [`Self::changes_max`], but includes the restarts of expired collections.
+    /// Like [`Self::changes_max`], but includes the changes that maintain the TTLs of collections.
     #[must_use]
     pub fn timestamps_max(&self) -> usize {
         let is_collection =

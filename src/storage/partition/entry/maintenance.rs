@@ -3,13 +3,15 @@
 use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::log::{LogKey, LogSeqKey};
 use atoll_core::format::values;
-use atoll_core::model::ids::{Namespace, ReplicaId};
+use atoll_core::model::ids::{Namespace, RegionId, ReplicaId};
 use atoll_core::model::objects::{Notification, PackChange};
 use atoll_core::model::partitions::repair::{Repair, RowRepair};
 use atoll_core::model::partitions::{AgedOutcome, Redaction, ResyncStep, RowHasher};
+use atoll_core::model::records::change::Commit;
 use atoll_core::model::records::rows::Row;
 use atoll_core::model::records::{Preparation, RowId};
 use atoll_core::model::replication::LogTruncation;
+use atoll_core::model::request::WriteRequest;
 use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::store::Family;
 use bytes::Bytes;
@@ -41,6 +43,36 @@ impl EntryBuilder<'_> {
             if self.is_read_budget_spent() {
                 break;
             }
+        }
+        self.log_prepared(preparation)
+    }
+
+    /// Returns the sweeps that `region` must commit before it applies a remote commit.
+    pub fn sweeps_before(
+        &mut self,
+        commit: &Commit,
+        region: RegionId,
+    ) -> Result<Vec<WriteRequest>, ReadError> {
+        self.workspace.sweeps_before(commit, region)
+    }
+
+    /// Executes `sweeps` in one commit from `origin`, with timestamps starting at `hlc`. Quotas do not
+    /// apply.
+    pub fn add_sweeps(
+        &mut self,
+        origin: ReplicaId,
+        hlc: Hlc,
+        now: WallTime,
+        sweeps: &[WriteRequest],
+    ) -> Result<(), EntryError> {
+        assert!(
+            hlc > self.state.last_hlc,
+            "invariant 4: timestamps must increase within a partition"
+        );
+        let mut preparation = Preparation::begin(origin, &self.state.vector, hlc, now);
+        for sweep in sweeps {
+            let outcome = preparation.execute(&mut self.workspace, sweep)?;
+            debug_assert!(outcome.is_ok(), "a sweep has no precondition");
         }
         self.log_prepared(preparation)
     }

@@ -211,20 +211,7 @@ impl Preparation {
             return Ok(Err(rejection));
         }
         match &request.operation {
-            Operation::UpdateSet { add, remove } => {
-                if !add.is_empty() {
-                    self.restart_if_ended(workspace, &request.record(), Collection::Set)?;
-                }
-                let removals = remove
-                    .iter()
-                    .cloned()
-                    .map(|member| Delta::MemberRemove { member });
-                let additions = add
-                    .iter()
-                    .cloned()
-                    .map(|member| Delta::MemberAdd { member }.until(request.expires_at));
-                self.write_parts(workspace, request, removals.chain(additions))
-            }
+            Operation::UpdateSet { add, remove } => self.update_set(workspace, request, add, remove),
             Operation::UpdateMap { set, remove } => {
                 let update = FieldUpdate {
                     remove: remove.clone(),

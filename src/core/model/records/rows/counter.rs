@@ -264,12 +264,6 @@ impl CounterRow {
 
     /// Returns the floors that have taken effect by expiration at `now`.
     fn expired_floors(&self, now: WallTime) -> Vec<ReplicaTotals> {
-        let mut times = self.live().flat_map(|live| live.expirations.keys());
-        // This includes the additions that have no expiration because they were concurrent with the
-        // TTL. The counter would otherwise continue without a TTL.
-        if self.ttls.have_expired(now) && times.all(|at| has_expired(Some(*at), now)) {
-            return self.floors_for_reset();
-        }
         let floor_of = |live: &Contribution| Some(live.with_replica(live.expired_floor(now)?));
         self.live().filter_map(floor_of).collect()
     }
@@ -281,7 +275,7 @@ impl CounterRow {
                 contribution.raise_floor(Some(((increments, decrements), contribution.first)));
             }
         }
-        self.ttls.discard(&self.ttls.expired(now));
+        self.ttls.remove_expired(now);
     }
 
     fn visible_at(&self, now: WallTime) -> Self {
@@ -307,7 +301,8 @@ impl CounterRow {
         let addition = visible.addition(origin, amount, expires_at)?;
         let stores_ttls = level >= FeatureLevel::V3 || !self.ttls.is_empty();
         let sets_ttl = stores_ttls && expires_at.is_some() && visible.expires_at().is_none();
-        let follows_ttl = !self.ttls.is_empty() && visible.is_reset();
+        // An ended TTL is removed, so that a purge worker with a slower clock cannot apply it here.
+        let follows_ttl = self.ttls.have_expired(now) || (!self.ttls.is_empty() && visible.is_reset());
         if !sets_ttl && !follows_ttl {
             let (increments, decrements) = addition.totals;
             return Ok(Some(Delta::CounterTotals {
@@ -382,6 +377,30 @@ impl CounterRow {
         } else {
             Delta::Counter(Box::new(CounterDelta::reset(floors)))
         }
+    }
+
+    /// Returns the dots of the TTLs if the counter expires, but some additions have no expiration.
+    pub(super) fn unsettled_ttls(&self) -> impl Iterator<Item = Dot> {
+        let is_uncovered = |live: &Contribution| live.expirations.values().max() < Some(&live.totals);
+        let is_unsettled = self.expires_at().is_some() && self.live().any(is_uncovered);
+        self.ttls
+            .expirations()
+            .filter(move |_| is_unsettled)
+            .map(|(dot, _)| dot)
+    }
+
+    /// Returns the delta that gives all additions the expiration time of a stable TTL, if needed.
+    fn plan_cover(&self, stable: &VersionVector) -> Option<Delta> {
+        self.unsettled_ttls().find(|dot| stable.covers(dot))?;
+        let cover = CounterExpiration {
+            at: self.expires_at()?,
+            others: self.floors_for_reset(),
+        };
+        Some(Delta::Counter(Box::new(CounterDelta {
+            replaces: Replaces::Exactly(Vec::new()),
+            cover: Some(cover),
+            ..CounterDelta::reset(Vec::new())
+        })))
     }
 
     /// Starts a contribution, which replaces the previous contribution of the same replica.
@@ -490,6 +509,10 @@ impl CounterRow {
         if let Some(own) = self.contribution_mut(change.dot.replica) {
             own.expire(expiration.at, totals);
         }
+        self.expire_observed(expiration, change);
+    }
+
+    fn expire_observed(&mut self, expiration: &CounterExpiration, change: &ChangeMeta<'_>) {
         for (replica, increments, decrements) in &expiration.others {
             if let Some(other) = self.observed_mut(*replica, change) {
                 other.expire(expiration.at, (*increments, *decrements));
@@ -520,6 +543,11 @@ impl RowRules for CounterRow {
             Delta::Counter(delta) => {
                 self.merge_floors(&delta.floors, change);
                 self.ttls.merge(delta, change);
+                if let Some(cover) = &delta.cover
+                    && change.hlc.wall() < cover.at
+                {
+                    self.expire_observed(cover, change);
+                }
                 if let Some(addition) = &delta.addition {
                     let expiration = addition.expiration.as_ref();
                     self.merge_addition(addition.totals, addition.is_first, expiration, change);
@@ -569,7 +597,7 @@ impl RowRules for CounterRow {
     }
 
     fn summary(&self) -> Option<Summary> {
-        let can_expire = !self.expirations().is_empty() || self.ttls.tombstones().next().is_some();
+        let can_expire = !self.expirations().is_empty();
         (!self.is_reset()).then(|| Summary::single_row(can_expire))
     }
 
@@ -593,7 +621,6 @@ impl RowRules for CounterRow {
             .filter(|contribution| contribution.is_reset());
         let mut dots: Vec<Dot> = reset
             .filter_map(|contribution| contribution.reset.map(|(_, dot)| dot))
-            .chain(self.ttls.tombstones())
             .collect();
         dots.sort_unstable();
         dots.dedup();
@@ -603,19 +630,16 @@ impl RowRules for CounterRow {
     /// Resets expired additions first. A later purge removes the tombstones that the reset leaves.
     fn plan_purge(&self, id: &RowId, now: WallTime, stable: &VersionVector) -> Option<Delta> {
         let floors = self.expired_floors(now);
-        let mut expired = self.ttls.expired(now);
-        let mut removed: Vec<Dot> = self.ttls.tombstones().chain(expired.clone()).collect();
-        removed.retain(|dot| stable.covers(dot));
-        expired.retain(|dot| !stable.covers(dot));
-        if !removed.is_empty() || !expired.is_empty() {
+        let expired = self.ttls.expired(now);
+        if !expired.is_empty() {
             return Some(Delta::Counter(Box::new(CounterDelta {
-                replaces: Replaces::Exactly(removed),
-                expired,
+                replaces: Replaces::Exactly(expired),
                 ..CounterDelta::reset(floors)
             })));
         }
         if floors.is_empty() {
-            Purge::plan(self, id, now, stable).map(Delta::Purge)
+            let purge = Purge::plan(self, id, now, stable).map(Delta::Purge);
+            purge.or_else(|| self.plan_cover(stable))
         } else {
             Some(Delta::CounterFloors { floors })
         }

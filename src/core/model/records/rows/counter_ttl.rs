@@ -2,6 +2,9 @@
 //!
 //! A TTL change resets the additions that it has observed, and holds their value itself. The value
 //! therefore survives if another region concurrently expires and purges those additions.
+//!
+//! The additions that were concurrent with a TTL have no expiration. The purge worker gives them the
+//! TTL only if it becomes stable before it ends (decision 0165).
 
 use std::cmp::Reverse;
 
@@ -66,8 +69,9 @@ pub struct CounterDelta {
     pub(super) floors: Vec<ReplicaTotals>,
     /// The TTLs to remove.
     pub(super) replaces: Replaces,
-    /// The expired TTLs that become tombstones, because they are not stable.
-    pub(super) expired: Vec<Dot>,
+    /// Gives existing additions the counter's expiration time, unless the change's timestamp has
+    /// reached that time.
+    pub(super) cover: Option<CounterExpiration>,
     pub(super) ttl: Option<CounterTtl>,
     pub(super) addition: Option<Addition>,
 }
@@ -78,7 +82,7 @@ impl CounterDelta {
         Self {
             floors,
             replaces: Replaces::Seen,
-            expired: Vec::new(),
+            cover: None,
             ttl: None,
             addition: None,
         }
@@ -93,38 +97,35 @@ impl CounterDelta {
     /// Returns the expiration time that the change sets.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallTime> {
-        self.ttl.as_ref()?.expires_at
+        let covered_until = self.cover.as_ref().map(|cover| cover.at);
+        self.ttl.as_ref().map_or(covered_until, |ttl| ttl.expires_at)
     }
 
     pub(super) fn is_removal(&self) -> bool {
-        self.ttl.is_none() && self.addition.is_none()
+        self.ttl.is_none() && self.addition.is_none() && self.cover.is_none()
     }
 
     pub(super) fn size_bytes(&self) -> usize {
         let held = self.ttl.as_ref().map_or(0, |ttl| ttl.held.len());
-        (1 + 2 * self.floors.len() + 2 * held + self.expired.len()) * DOT_BYTES
+        let covered = self.cover.as_ref().map_or(0, |cover| cover.others.len());
+        (1 + 2 * (self.floors.len() + held + covered)) * DOT_BYTES
     }
 }
 
-/// The concurrent TTL changes of a counter, sorted by dot. `None` is the tombstone of an expired
-/// TTL, which stays until the additions that were concurrent with the TTL have arrived.
+/// The concurrent TTL changes of a counter, sorted by dot.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct CounterTtls(Vec<(Dot, Option<CounterTtl>)>);
+pub(super) struct CounterTtls(Vec<(Dot, CounterTtl)>);
 
 impl CounterTtls {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    fn live(&self) -> impl Iterator<Item = (Dot, &CounterTtl)> {
-        self.0.iter().filter_map(|(dot, ttl)| Some((*dot, ttl.as_ref()?)))
-    }
-
     /// Returns the held values that count no addition twice, from the latest to the earliest.
     pub(super) fn held(&self) -> Vec<HeldValue> {
         let mut candidates = Vec::new();
-        for (dot, ttl) in self.live() {
-            candidates.extend(ttl.held.iter().map(|held| (dot, *held)));
+        for (dot, ttl) in &self.0 {
+            candidates.extend(ttl.held.iter().map(|held| (*dot, *held)));
         }
         candidates.sort_by_key(|(_, held)| Reverse(held.extent()));
         let mut chosen: Vec<(Dot, HeldValue)> = Vec::new();
@@ -144,25 +145,18 @@ impl CounterTtls {
 
     /// Returns whether a TTL holds a value that was added or renewed within `cutoff`.
     pub(super) fn holds_value_within(&self, cutoff: &VersionVector) -> bool {
-        self.live().any(|(dot, ttl)| {
+        self.0.iter().any(|(dot, ttl)| {
             let mut held = ttl.held.iter();
-            held.any(|held| cutoff.covers(&held.since) || cutoff.covers(&dot))
+            held.any(|held| cutoff.covers(&held.since) || cutoff.covers(dot))
         })
     }
 
-    /// Returns the dot and expiration time of each TTL that is not a tombstone.
+    /// Returns the dot and expiration time of each TTL.
     pub(super) fn expirations(&self) -> impl Iterator<Item = (Dot, Option<WallTime>)> {
-        self.live().map(|(dot, ttl)| (dot, ttl.expires_at))
+        self.0.iter().map(|(dot, ttl)| (*dot, ttl.expires_at))
     }
 
-    pub(super) fn tombstones(&self) -> impl Iterator<Item = Dot> {
-        self.0
-            .iter()
-            .filter(|(_, ttl)| ttl.is_none())
-            .map(|(dot, _)| *dot)
-    }
-
-    /// Returns the dots of the TTLs that have expired at `now` and are not tombstones.
+    /// Returns the dots of the TTLs that have expired at `now`.
     pub(super) fn expired(&self, now: WallTime) -> Vec<Dot> {
         let expired = self.expirations().filter(|(_, at)| has_expired(*at, now));
         expired.map(|(dot, _)| dot).collect()
@@ -173,24 +167,19 @@ impl CounterTtls {
         !self.is_empty() && self.expirations().all(|(_, at)| has_expired(at, now))
     }
 
-    /// Turns the TTLs with the given dots into tombstones.
-    pub(super) fn discard(&mut self, dots: &[Dot]) {
-        for (dot, ttl) in &mut self.0 {
-            ttl.take_if(|_| dots.contains(dot));
-        }
+    pub(super) fn remove_expired(&mut self, now: WallTime) {
+        self.0.retain(|(_, ttl)| !has_expired(ttl.expires_at, now));
     }
 
     pub(super) fn merge(&mut self, delta: &CounterDelta, change: &ChangeMeta<'_>) {
         self.0.retain(|(dot, _)| !delta.replaces.includes(dot, change));
-        self.discard(&delta.expired);
         if let Some(ttl) = &delta.ttl {
             let position = self.0.partition_point(|(dot, _)| *dot < change.dot);
-            self.0.insert(position, (change.dot, Some(ttl.clone())));
+            self.0.insert(position, (change.dot, ttl.clone()));
         }
     }
 
     pub(super) fn join(&mut self, source: Self, vectors: &JoinedVectors<'_>) {
-        self.discard(&Vec::from_iter(source.tombstones()));
         self.0 = vectors.join(std::mem::take(&mut self.0), source.0, |(dot, _)| *dot);
         self.0.sort_by_key(|(dot, _)| *dot);
     }

@@ -216,12 +216,12 @@ impl Delta {
         }
     }
 
-    /// Returns whether the delta drops or recreates a collection, which can end its TTL.
+    /// Returns whether the delta drops, ends or recreates a collection, which can remove its TTL.
     #[must_use]
     pub fn replaces_collection(&self) -> bool {
         match self {
             Self::Drop(_) => true,
-            Self::CollectionTtl(_, delta) => matches!(**delta, TtlDelta::Recreate(_)),
+            Self::CollectionTtl(_, delta) => matches!(**delta, TtlDelta::Recreate(_) | TtlDelta::End { .. }),
             _ => false,
         }
     }
@@ -255,6 +255,7 @@ impl Delta {
             Self::RegisterRenewal(renewal) => renewal.size_bytes(),
             Self::Counter(delta) => delta.size_bytes(),
             Self::Field(delta) => delta.size_bytes(),
+            Self::CollectionTtl(_, delta) => delta.size_bytes(),
             _ => SMALL_DELTA_BYTES,
         }
     }

@@ -11,9 +11,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::{Dot, VersionVector};
+use crate::model::ids::RegionId;
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::record::{RecordType, RowId};
-use crate::model::records::rows::collection_ttl::{CollectionTtl, TtlPurge};
+use crate::model::records::rows::collection_ttl::CollectionTtl;
 use crate::model::records::rows::{
     Delta, JoinedVectors, LosingVersion, Operation, Purge, PurgeTrigger, Row, RowRules, TtlDelta,
 };
@@ -94,54 +95,62 @@ impl DropMarker {
         self.ttl.expires_at()
     }
 
-    /// Returns whether the TTL of the whole collection has ended, which hides all values.
+    /// Returns whether the TTL of the whole collection has ended.
     #[must_use]
     pub fn has_expired(&self, now: WallTime) -> bool {
         self.ttl.has_expired(now)
     }
 
-    /// Returns the causal contexts of the drops and restarts that hide values.
-    fn hiding(&self, now: WallTime) -> impl Iterator<Item = (Dot, &VersionVector)> {
-        let drops = self.drops.iter().map(|(dot, deps)| (*dot, deps));
-        drops.chain(self.ttl.effective_restarts(now))
+    /// Returns the dots of the drops, restarts and covers that hide values.
+    fn hiding(&self, now: WallTime) -> impl Iterator<Item = Dot> {
+        self.drops.iter().map(|(dot, _)| *dot).chain(self.ttl.hiding(now))
     }
 
-    /// Returns the causal contexts of the drops and restarts that cannot be undone.
-    fn sweepable(&self) -> impl Iterator<Item = (Dot, &VersionVector)> {
-        let drops = self.drops.iter().map(|(dot, deps)| (*dot, deps));
-        drops.chain(self.ttl.final_restarts())
+    /// Returns the dots of the drops and restarts that cannot be undone.
+    fn sweepable(&self) -> impl Iterator<Item = Dot> {
+        let restarts = self.ttl.final_restarts().map(|(dot, _)| dot);
+        self.drops.iter().map(|(dot, _)| *dot).chain(restarts)
+    }
+
+    fn is_observed_by_drop(&self, value: &Dot) -> bool {
+        let hlc = Hlc::ZERO;
+        let mut drops = self.drops.iter();
+        drops.any(|(dot, deps)| ChangeMeta { dot: *dot, hlc, deps }.has_seen(value))
+    }
+
+    /// Returns whether `region` has made a drop that has not been swept.
+    pub(crate) fn has_drop_by(&self, region: RegionId) -> bool {
+        self.drops.iter().any(|(dot, _)| dot.replica.region == region)
     }
 
     /// Returns whether readers must ignore the value that has this dot.
     pub(super) fn hides(&self, value: &Dot, now: WallTime) -> bool {
-        self.has_expired(now) || self.hiding(now).any(|context| has_observed(context, value))
+        self.is_observed_by_drop(value) || self.ttl.hides(value, now)
     }
 
-    /// Returns whether the marker only records drops that have been swept.
-    pub(super) fn is_tombstone(&self) -> bool {
+    /// Returns whether the marker has neither a TTL nor values to sweep, and only awaits its purge.
+    #[must_use]
+    pub fn is_tombstone(&self) -> bool {
         self.drops.is_empty() && !self.ttl.has_ttls_or_restarts()
     }
 
     /// Returns whether the marker can hide any value at `now`.
     #[must_use]
     pub fn hides_values(&self, now: WallTime) -> bool {
-        self.has_expired(now) || self.hiding(now).next().is_some()
+        self.hiding(now).next().is_some()
     }
 
     /// Returns whether two states of a marker hide the same values. Absent markers hide nothing.
     #[must_use]
     pub fn hide_same_values(markers: [Option<&Self>; 2], now: WallTime) -> bool {
-        let [one, other] = markers.map(|marker| {
-            let has_expired = marker.is_some_and(|marker| marker.has_expired(now));
-            let contexts = marker.into_iter().flat_map(|marker| marker.hiding(now));
-            (has_expired, Vec::from_iter(contexts.map(|(dot, _)| dot)))
-        });
+        let [one, other] =
+            markers.map(|marker| Vec::from_iter(marker.into_iter().flat_map(|marker| marker.hiding(now))));
         one == other
     }
 
     /// Returns whether the value that has this dot can be purged.
     pub(crate) fn has_dropped(&self, value: &Dot) -> bool {
-        self.sweepable().any(|context| has_observed(context, value))
+        self.is_observed_by_drop(value) || self.ttl.final_restarts().any(|(_, hidden)| hidden.covers(value))
     }
 
     /// Returns the delta that sets or removes the TTL of a collection that has not expired.
@@ -157,6 +166,11 @@ impl DropMarker {
     /// Returns the delta that precedes the first write after a recent drop, if there is no TTL.
     pub(crate) fn recreate(&self, now: WallTime) -> Option<Delta> {
         self.ttl.recreate(now).map(|recreate| self.ttl_delta(recreate))
+    }
+
+    /// Returns the delta that makes the preceding writes expire with the collection, if it has a TTL.
+    pub(crate) fn cover(&self, now: WallTime) -> Option<Delta> {
+        self.ttl.cover(now).map(|cover| self.ttl_delta(cover))
     }
 
     /// Returns the delta that cancels the restarts that were made with a fast clock, if any.
@@ -203,13 +217,8 @@ impl DropMarker {
     /// of the record must have been swept since the marker was read.
     #[must_use]
     pub fn finish_sweep(&self, id: RowId) -> WriteRequest {
-        purge_write(id, self.sweepable().map(|(dot, _)| dot).collect())
+        purge_write(id, self.sweepable().collect())
     }
-}
-
-fn has_observed((dot, deps): (Dot, &VersionVector), value: &Dot) -> bool {
-    let hlc = Hlc::ZERO;
-    ChangeMeta { dot, hlc, deps }.has_seen(value)
 }
 
 fn purge_write(RowId { record, sub_key }: RowId, dots: Vec<Dot>) -> WriteRequest {
@@ -269,10 +278,9 @@ impl RowRules for DropMarker {
     }
 
     fn plan_purge(&self, _: &RowId, now: WallTime, stable: &VersionVector) -> Option<Delta> {
-        Some(match self.ttl.plan_purge(now, stable)? {
-            TtlPurge::Change(delta) => self.ttl_delta(delta),
-            TtlPurge::Drop => Delta::Drop(self.collection),
-        })
+        self.ttl
+            .plan_purge(now, stable)
+            .map(|delta| self.ttl_delta(delta))
     }
 
     fn purge(&mut self, purge: &Purge) {

@@ -14,6 +14,7 @@ use crate::model::objects::object::{ObjectValue, ObjectVersion};
 use crate::model::records::rows::bounded::BoundedRow;
 use crate::model::records::rows::collection_ttl::CollectionTtl;
 use crate::model::records::rows::counter_ttl::CounterTtls;
+use crate::model::records::rows::deadlines::FieldDeadlines;
 use crate::model::records::rows::increments::Increments;
 use crate::model::records::rows::{CounterRow, DropMarker, FieldRow, FlagRow, MemberRow, RegisterRow, Row};
 
@@ -34,8 +35,8 @@ enum Borrowed<'a> {
     Bounded(&'a BoundedRow),
     RenewedRegister(&'a RegisterRow, Originals),
     CounterWithTtl(&'a CounterRow, &'a CounterTtls),
-    ExtendedField(&'a FieldRow, Originals, &'a Increments),
-    Score(&'a FieldRow, Originals, &'a Increments),
+    ExtendedField(&'a FieldRow, Originals, &'a Increments, &'a FieldDeadlines),
+    Score(&'a FieldRow, Originals, &'a Increments, &'a FieldDeadlines),
     CollectionWithTtl(&'a DropMarker, &'a CollectionTtl),
 }
 
@@ -53,17 +54,13 @@ enum Owned {
     Bounded(BoundedRow),
     RenewedRegister(RegisterRow, Originals),
     CounterWithTtl(CounterRow, CounterTtls),
-    ExtendedField(FieldRow, Originals, Increments),
-    Score(FieldRow, Originals, Increments),
+    ExtendedField(FieldRow, Originals, Increments, FieldDeadlines),
+    Score(FieldRow, Originals, Increments, FieldDeadlines),
     CollectionWithTtl(DropMarker, CollectionTtl),
 }
 
-fn has_renewals(row: &RegisterRow) -> bool {
-    row.versions.iter().any(|version| version.original.is_some())
-}
-
 fn is_extended(row: &FieldRow) -> bool {
-    !row.increments.is_empty() || row.versions.iter().any(|version| version.original.is_some())
+    row.has_increments() || row.has_renewals() || !row.deadlines.is_empty()
 }
 
 fn field_originals(row: &FieldRow) -> Originals {
@@ -73,7 +70,7 @@ fn field_originals(row: &FieldRow) -> Originals {
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let borrowed = match self {
-            Self::Register(row) if has_renewals(row) => {
+            Self::Register(row) if row.has_renewals() => {
                 let originals = row.versions.iter().map(|version| version.original);
                 Borrowed::RenewedRegister(row, originals.collect())
             }
@@ -82,10 +79,10 @@ impl Serialize for Row {
             Self::Counter(row) => Borrowed::CounterWithTtl(row, &row.ttls),
             Self::Member(row) => Borrowed::Member(row),
             Self::Field(row) if is_extended(row) => {
-                Borrowed::ExtendedField(row, field_originals(row), &row.increments)
+                Borrowed::ExtendedField(row, field_originals(row), &row.increments, &row.deadlines)
             }
             Self::Field(row) => Borrowed::Field(row),
-            Self::Score(row) => Borrowed::Score(row, field_originals(row), &row.increments),
+            Self::Score(row) => Borrowed::Score(row, field_originals(row), &row.increments, &row.deadlines),
             Self::Flag(row) => Borrowed::Flag(row),
             Self::Object(row) => Borrowed::Object(row),
             Self::Upload(row) => Borrowed::Upload(row),
@@ -122,16 +119,20 @@ impl Owned {
                 for (version, original) in row.versions.iter_mut().zip(originals) {
                     version.original = original;
                 }
-                (has_equal_length && has_renewals(&row)).then_some(Row::Register(row))
+                (has_equal_length && row.has_renewals()).then_some(Row::Register(row))
             }
             Self::CounterWithTtl(mut row, ttls) => {
                 row.ttls = ttls;
                 (!row.ttls.is_empty()).then_some(Row::Counter(row))
             }
-            Self::ExtendedField(row, originals, increments) => extend(row, originals, increments)
-                .filter(is_extended)
-                .map(Row::Field),
-            Self::Score(row, originals, increments) => extend(row, originals, increments).map(Row::Score),
+            Self::ExtendedField(row, originals, increments, deadlines) => {
+                extend(row, originals, increments, deadlines)
+                    .filter(is_extended)
+                    .map(Row::Field)
+            }
+            Self::Score(row, originals, increments, deadlines) => {
+                extend(row, originals, increments, deadlines).map(Row::Score)
+            }
             Self::CollectionWithTtl(mut marker, ttl) => {
                 marker.ttl = ttl;
                 (!marker.ttl.is_empty()).then_some(Row::Dropped(marker))
@@ -140,11 +141,17 @@ impl Owned {
     }
 }
 
-fn extend(mut row: FieldRow, originals: Originals, increments: Increments) -> Option<FieldRow> {
+fn extend(
+    mut row: FieldRow,
+    originals: Originals,
+    increments: Increments,
+    deadlines: FieldDeadlines,
+) -> Option<FieldRow> {
     let has_equal_length = row.versions.len() == originals.len();
     for (version, original) in row.versions.iter_mut().zip(originals) {
         version.original = original;
     }
     row.increments = increments;
+    row.deadlines = deadlines;
     has_equal_length.then_some(row)
 }

@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::inject_bug;
 use crate::model::causality::{Dot, VersionVector};
 use crate::model::limits;
-use crate::model::records::change::{ChangeMeta, latest_expiration};
+use crate::model::records::change::{ChangeMeta, Replaces, latest_expiration};
 use crate::model::records::record::{RowId, Version};
+use crate::model::records::rows::deadlines::{FieldDeadline, FieldDeadlines};
 use crate::model::records::rows::increments::Increments;
 use crate::model::records::rows::{
     Collection, Delta, FieldDelta, FieldWriter, JoinedVectors, LosingVersion, LossReason, LostValue, Number,
@@ -151,6 +152,8 @@ pub struct FieldRow<V = Bytes> {
     pub(super) versions: Vec<FieldVersion<V>>,
     #[serde(skip)]
     pub(super) increments: Increments,
+    #[serde(skip)]
+    pub(super) deadlines: FieldDeadlines,
 }
 
 impl<V> Default for FieldRow<V> {
@@ -158,6 +161,7 @@ impl<V> Default for FieldRow<V> {
         Self {
             versions: Vec::new(),
             increments: Increments::default(),
+            deadlines: FieldDeadlines::default(),
         }
     }
 }
@@ -187,10 +191,16 @@ impl FieldRow {
     /// Returns the time at which the visible value expires, or `None` if it has no TTL.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallTime> {
-        let assigned = self.winning_versions().map(|version| version.expires_at);
-        let sums = self.increments.sums();
-        let incremented = sums.map(|(dot, expires_at)| self.effective_expiration(dot, expires_at));
-        latest_expiration(assigned.chain(incremented))
+        let assigned = self
+            .winning_versions()
+            .map(|version| (version.dot, version.expires_at));
+        let all = assigned.chain(self.increments.sums());
+        latest_expiration(all.map(|(dot, expires_at)| self.effective_expiration(dot, expires_at)))
+    }
+
+    /// Returns whether a TTL change wrote any of the values.
+    pub(super) fn has_renewals(&self) -> bool {
+        self.versions.iter().any(|version| version.original.is_some())
     }
 
     /// Returns whether the row stores sums or floors.
@@ -248,6 +258,9 @@ impl<V: FieldValue> FieldRow<V> {
         let is_replaced = |dot: &Dot| delta.replaces.includes(dot, change);
         self.versions.retain(|version| !is_replaced(&version.dot));
         self.increments.remove_sums(is_replaced);
+        if delta.replaces == Replaces::Seen {
+            self.deadlines.remove(is_replaced);
+        }
         self.increments.merge(&delta.increments, change, delta.expires_at);
         let (original, hlc) = delta.original.unzip();
         let incoming = FieldVersion {
@@ -257,6 +270,13 @@ impl<V: FieldValue> FieldRow<V> {
             expires_at: delta.expires_at,
             original,
         };
+        if let Some(expires_at) = delta.expires_at {
+            self.deadlines.insert(FieldDeadline {
+                dot: change.dot,
+                version: incoming.version(),
+                expires_at,
+            });
+        }
         let lost = self.insert(incoming, change);
         // Any conflict of a renewed value was reported when the value first arrived.
         lost.filter(|_| original.is_none())
@@ -294,6 +314,7 @@ impl<V: FieldValue> FieldRow<V> {
         inject_bug!(KeepRemovedField, return);
         self.versions.retain(|version| !change.has_seen(&version.dot));
         self.increments.remove_sums(|dot| change.has_seen(dot));
+        self.deadlines.remove(|dot| change.has_seen(dot));
     }
 
     /// Returns the dots of the assigned values and of the sums.
@@ -336,8 +357,31 @@ impl<V: FieldValue> FieldRow<V> {
         if !self.versions.iter().any(is_renewal) {
             return expires_at;
         }
-        let limit = latest_expiration(self.winning_versions().map(|version| version.expires_at));
+        let stored = self
+            .versions
+            .iter()
+            .map(|stored| (stored.version(), stored.expires_at));
+        let purged = self
+            .purged_deadlines()
+            .map(|purged| (purged.version, Some(purged.expires_at)));
+        let all: Vec<(Version, Option<WallTime>)> = stored.chain(purged).collect();
+        let winner = all.iter().map(|(version, _)| *version).max();
+        let winning = all.iter().filter(|(version, _)| Some(*version) == winner);
+        let limit = latest_expiration(winning.map(|(_, expires_at)| *expires_at));
         expires_at.into_iter().chain(limit).min()
+    }
+
+    /// Returns the deadlines whose values are no longer stored.
+    fn purged_deadlines(&self) -> impl Iterator<Item = FieldDeadline> {
+        let is_purged =
+            |deadline: &FieldDeadline| self.versions.iter().all(|stored| stored.dot != deadline.dot);
+        self.deadlines.iter().filter(is_purged)
+    }
+
+    /// Returns whether a stored renewal has lost to the assignment that `deadline` belongs to.
+    fn limits_renewal(&self, deadline: &FieldDeadline) -> bool {
+        let mut renewals = self.versions.iter().filter(|stored| stored.original.is_some());
+        renewals.any(|renewal| renewal.version() < deadline.version)
     }
 
     /// Returns the unquoted entity tag, or `None` if the field is absent. The tag lists the highest
@@ -393,6 +437,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
         self.versions = vectors.join(target, source.versions, |version| version.dot);
         self.versions.sort_by_key(FieldVersion::rank);
         self.increments.join(source.increments, vectors);
+        self.deadlines.join(source.deadlines, vectors);
         let mut losing_versions = Vec::new();
         if let Some((visible, hidden)) = self.versions.split_last() {
             let has_lost = |version: &&FieldVersion<V>| {
@@ -409,7 +454,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
     }
 
     fn is_empty(&self) -> bool {
-        self.versions.is_empty() && self.increments.is_empty()
+        self.versions.is_empty() && self.increments.is_empty() && self.deadlines.is_empty()
     }
 
     fn tag(&self, _: WallTime) -> Option<String> {
@@ -432,8 +477,8 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
 
     fn overhead_bytes(&self) -> u64 {
         let assigned = self.versions.iter().map(|version| version.value.overhead_bytes());
-        let incremented = self.increments.replica_count() as u64 * limits::ROW_OVERHEAD_BYTES;
-        assigned.sum::<u64>() + incremented
+        let entries = self.increments.replica_count() + self.purged_deadlines().count();
+        assigned.sum::<u64>() + entries as u64 * limits::ROW_OVERHEAD_BYTES
     }
 
     fn expirations(&self) -> Vec<(Dot, WallTime)> {
@@ -456,12 +501,17 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
             .versions
             .iter()
             .filter(|version| version.value.is_tombstone());
-        tombstones.map(|version| version.dot).collect()
+        let unused = self
+            .purged_deadlines()
+            .filter(|deadline| !self.limits_renewal(deadline));
+        let dots = tombstones.map(|version| version.dot);
+        dots.chain(unused.map(|deadline| deadline.dot)).collect()
     }
 
     fn purge(&mut self, purge: &Purge) {
         self.versions.retain(|version| !purge.names(&version.dot));
         self.increments.remove_sums(|dot| purge.names(dot));
+        self.deadlines.remove(|dot| purge.stable.contains(dot));
     }
 
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {

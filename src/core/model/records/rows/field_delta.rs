@@ -1,10 +1,11 @@
-//! Changes to a map field or a sorted set member that involve increments or a renewal (decision
-//! 0155).
+//! Changes to a map field or a sorted set member that involve increments, a renewal or a deadline
+//! (decision 0155).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::{Dot, VersionVector};
+use crate::model::cluster::FeatureLevel;
 use crate::model::ids::SubKey;
 use crate::model::records::change::{DOT_BYTES, Replaces};
 use crate::model::records::rows::increments::{IncrementsDelta, Run};
@@ -33,6 +34,11 @@ impl FieldDelta {
     #[must_use]
     pub fn is_removal(&self) -> bool {
         self.value.is_none() && self.increments.sums.is_empty()
+    }
+
+    /// Returns whether the change replaces the totals of any replica.
+    pub(crate) fn has_sums(&self) -> bool {
+        !self.increments.sums.is_empty()
     }
 
     /// Returns whether the change only purges floors, which clients cannot observe.
@@ -90,9 +96,15 @@ impl FieldWriter<'_> {
     }
 
     /// Returns the delta that assigns `value`, or removes the field if `value` is `None`.
-    pub(crate) fn assign(&self, value: Option<Bytes>, expires_at: Option<WallTime>) -> Delta {
+    pub(crate) fn assign(
+        &self,
+        value: Option<Bytes>,
+        expires_at: Option<WallTime>,
+        level: FeatureLevel,
+    ) -> Delta {
+        let has_deadline = level >= FeatureLevel::V3 && value.is_some() && expires_at.is_some();
         // Earlier feature levels have these deltas.
-        if self.collection == Collection::Map && self.stored.increments.is_empty() {
+        if self.collection == Collection::Map && self.stored.increments.is_empty() && !has_deadline {
             let field = self.part.clone();
             return match value {
                 Some(value) => Delta::FieldPut { field, value }.until(expires_at),

@@ -328,6 +328,16 @@ impl World {
     /// Delivers a commit to a replica and returns the commits that were applied as a result, in
     /// order.
     pub(super) fn deliver(&mut self, target: usize, commit: usize) -> Vec<usize> {
+        let replica = &self.replicas[target];
+        if !replica.applied.contains(&commit) {
+            let mut workspace = Workspace::new(&replica.tables);
+            let sweeps = workspace
+                .sweeps_before(&self.commits[commit], replica.id.region)
+                .unwrap();
+            if !sweeps.is_empty() {
+                self.write(target, &sweeps);
+            }
+        }
         deliver(&mut self.replicas[target], &self.commits, commit, self.now_ms)
     }
 
@@ -348,6 +358,7 @@ impl World {
 
     /// Delivers every commit to every replica.
     pub(super) fn settle(&mut self) {
+        let count = self.commits.len();
         for target in 0..self.replicas.len() {
             for commit in 0..self.commits.len() {
                 self.deliver(target, commit);
@@ -356,6 +367,10 @@ impl World {
                 self.replicas[target].inbox.is_empty(),
                 "all commits must be applied"
             );
+        }
+        // A delivery can cause a sweep.
+        if self.commits.len() > count {
+            self.settle();
         }
     }
 

@@ -19,13 +19,13 @@ use crate::model::records::change::ChangeMeta;
 use crate::model::records::rows::{JoinedVectors, Number};
 use crate::model::time::WallTime;
 
-/// Maximum number of checkpoints inside a run. A drop of a whole map or sorted set names no totals, so
-/// it misses the increments between the last checkpoint that it has observed and the first increment
-/// that was concurrent with it.
+/// Maximum number of checkpoints inside a run. A drop of a whole map or sorted set names no totals.
+/// Until the floor from the dropping region arrives, readers use the last checkpoint that the drop has
+/// observed (decision 0166).
 const CHECKPOINTS_MAX: usize = 16;
 
 /// Number of the latest checkpoints that are all kept. The distance between the earlier checkpoints
-/// grows with their age, so a drop misses an amount in proportion to its delay (decision 0162).
+/// grows with their age, so the error is proportional to the delay of the drop (decision 0162).
 const CONSECUTIVE_CHECKPOINTS: usize = 8;
 
 /// Maximum number of runs that a replica keeps from before restarts of the collection. A limit is

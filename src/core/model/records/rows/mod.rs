@@ -10,6 +10,7 @@ pub(crate) mod bounded;
 mod collection_ttl;
 pub(crate) mod counter;
 mod counter_ttl;
+mod deadlines;
 mod delta;
 mod dropped;
 mod encoding;
@@ -27,6 +28,7 @@ mod operation;
 mod purge;
 mod register;
 mod summary;
+mod ttl_scope;
 mod visibility;
 
 #[cfg(test)]
@@ -273,6 +275,18 @@ impl Row {
     #[must_use]
     pub fn dots(&self) -> Vec<Dot> {
         self.rules().change_dots()
+    }
+
+    /// Returns whether a region computed the row's value from its own stored copy, for an increment
+    /// or a TTL change. If that copy was corrupt, the value is wrong in all regions (decision 0167).
+    #[must_use]
+    pub fn is_derived(&self) -> bool {
+        match self {
+            Self::Counter(_) | Self::Bounded(_) => true,
+            Self::Register(row) => row.has_renewals(),
+            Self::Field(row) | Self::Score(row) => row.has_increments() || row.has_renewals(),
+            Self::Member(_) | Self::Flag(_) | Self::Object(_) | Self::Upload(_) | Self::Dropped(_) => false,
+        }
     }
 
     /// Returns the listing index entry of a single-row record, or `None` if no value is visible.

@@ -75,7 +75,7 @@ impl Purge {
 pub enum PurgeTrigger {
     /// A value expires at this time.
     Expiration(WallTime),
-    /// The tombstone with this dot becomes stable.
+    /// The tombstone or the TTL with this dot becomes stable.
     Stability(Dot),
     /// The row is the drop marker of a set or map, whose other rows must be swept.
     Drop,
@@ -107,6 +107,12 @@ impl Row {
         let tombstones = tombstones.into_iter().map(PurgeTrigger::Stability);
         let mut triggers: Vec<_> = tombstones.chain(earliest.map(PurgeTrigger::Expiration)).collect();
         if let Self::Counter(counter) = self {
+            for trigger in counter.unsettled_ttls().map(PurgeTrigger::Stability) {
+                // A TTL change can also be the reset that left a tombstone.
+                if !triggers.contains(&trigger) {
+                    triggers.push(trigger);
+                }
+            }
             triggers.extend(counter.regions_to_fold().map(PurgeTrigger::Fold));
         }
         triggers

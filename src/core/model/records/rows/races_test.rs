@@ -378,22 +378,6 @@ fn increments_and_extensions_in_both_regions_are_all_counted() {
 }
 
 #[test]
-fn counter_expires_with_the_additions_that_were_concurrent_with_its_ttl() {
-    for set_ttl in [expire(Counter), put(Counter, "", 1)] {
-        let steps = [
-            Write(A, put(Counter, "", 1), None),
-            Heal,
-            Write(A, set_ttl, Some(100)),
-            Write(B, put(Counter, "", 10), None),
-            Wait(200),
-            Maintain(A),
-            Maintain(A),
-        ];
-        assert_empty_after(check(Counter, &steps, &[("", None)]), 0);
-    }
-}
-
-#[test]
 fn write_after_expiration_survives_a_concurrent_purge() {
     for kind in [Counter, Set, Map, SortedSet] {
         let steps = [
@@ -576,17 +560,37 @@ fn overwritten_value_does_not_return_when_the_assignment_expires() {
 }
 
 #[test]
-fn drop_misses_few_increments_of_a_busy_member() {
-    for (concurrent, missed_max) in [(8, 0), (9, 18), (40, 80)] {
-        let mut steps = vec![Write(B, increment(SortedSet, "m", 1), None); 300];
-        steps.extend([Heal, Write(A, drop_all(SortedSet), None)]);
-        steps.extend(vec![Write(B, increment(SortedSet, "m", 1000), None); concurrent]);
-        let mut world = run(2, ConflictPolicy::Lww, &steps);
-        let score = read(&world, SortedSet, "m").unwrap();
-        assert_eq!(score / 1000, i64::try_from(concurrent).unwrap());
-        assert!(score % 1000 <= missed_max, "{score}");
-        quiesce(&mut world);
-        assert_eq!(read(&world, SortedSet, "m"), Some(score));
+fn drop_cancels_exactly_the_observed_increments_of_a_busy_member() {
+    for kind in [Map, SortedSet] {
+        // The incrementing region can sweep first, with an approximate floor.
+        for early_sweep in [Vec::new(), vec![Sync(A, B), Maintain(B)]] {
+            let mut steps = vec![Write(B, increment(kind, "m", 1), None); 100];
+            steps.extend([Heal, Write(A, drop_all(kind), None)]);
+            steps.extend(vec![Write(B, increment(kind, "m", 1000), None); 40]);
+            steps.extend(early_sweep);
+            steps.push(Write(B, increment(kind, "m", 1000), None));
+            check(kind, &steps, &[("m", Some(41_000))]);
+        }
+    }
+}
+
+#[test]
+fn overwritten_value_does_not_return_when_its_renewal_arrives_after_the_purge() {
+    for kind in [Map, SortedSet] {
+        let renewal = Write(B, expire_part(kind, "m"), Some(200));
+        for (ttl, afterward) in [(Some(200), Wait(0)), (None, renewal)] {
+            let steps = [
+                Write(A, put(kind, "m", 1), Some(100)),
+                Heal,
+                Write(A, expire_part(kind, "m"), None),
+                Write(B, put(kind, "m", 2), ttl),
+                afterward,
+                Wait(300),
+                Maintain(B),
+                Maintain(B),
+            ];
+            assert_empty_after(check(kind, &steps, &[("m", None)]), 0);
+        }
     }
 }
 
@@ -635,15 +639,89 @@ fn ttl_that_is_set_with_each_write_survives_a_concurrent_drop() {
 }
 
 #[test]
-fn collection_ttl_covers_concurrent_writes_however_late_it_arrives() {
-    let steps = [
-        Write(A, put(Set, "old", 1), None),
-        Heal,
-        Write(A, expire(Set), Some(100)),
-        Wait(200),
-        Write(B, put(Set, "new", 1), None),
-    ];
-    assert_empty_after(check(Set, &steps, &[("old", None), ("new", None)]), 0);
+fn ttl_covers_concurrent_writes_if_it_reaches_all_regions_in_time() {
+    for kind in [Counter, Set, Map, SortedSet] {
+        let steps = [
+            Write(A, put(kind, "old", 1), None),
+            Heal,
+            Write(A, expire(kind), Some(100)),
+            Write(B, put(kind, "new", 1), None),
+            Heal,
+            Maintain(A),
+            Maintain(A),
+            Wait(100),
+        ];
+        assert_empty_after(check(kind, &steps, &[("old", None), ("new", None)]), 0);
+    }
+}
+
+#[test]
+fn ttl_that_arrives_after_its_end_spares_concurrent_writes() {
+    for kind in [Counter, Set, Map, SortedSet] {
+        // The writer has no TTL, a longer TTL, or a shorter TTL that has ended.
+        for known_ttl in [None, Some(10_000), Some(50)] {
+            for sealing in [Wait(0), Maintain(A)] {
+                let mut steps = vec![Write(A, put(kind, "old", 10), None)];
+                steps.extend(known_ttl.map(|ttl| Write(A, expire(kind), Some(ttl))));
+                steps.extend([Heal, Write(A, expire(kind), Some(100)), Wait(70)]);
+                steps.extend([Write(B, put(kind, "new", 1), None), Wait(200), sealing]);
+                steps.push(Write(B, put(kind, "new", 1), None));
+                let expected = match kind {
+                    Counter => vec![("", Some(2))],
+                    _ => vec![("old", None), ("new", Some(1))],
+                };
+                let world = check(kind, &steps, &expected);
+                assert_eq!(world.replicas[B].tables.rows.len(), 1, "{kind:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn spared_writes_survive_the_next_write_or_ttl_change() {
+    for kind in [Set, Map, SortedSet] {
+        for (operation, ttl) in [(put(kind, "next", 1), None), (expire(kind), Some(1000))] {
+            let steps = [
+                Write(A, put(kind, "old", 1), None),
+                Write(A, expire(kind), Some(100)),
+                Wait(200),
+                Write(B, put(kind, "new", 1), None),
+                Heal,
+                Write(B, operation, ttl),
+            ];
+            let mut world = check(kind, &steps, &[("old", None), ("new", Some(1))]);
+            world.now_ms += 1000;
+            assert_eq!(read(&world, kind, "new").is_none(), ttl.is_some(), "{kind:?}");
+        }
+    }
+}
+
+#[test]
+fn write_to_a_collection_with_a_ttl_expires_although_an_extension_arrives_late() {
+    for kind in [Set, Map, SortedSet] {
+        let mut steps = expiring_collection(kind);
+        steps.extend([
+            Write(A, expire(kind), Some(150)),
+            Write(B, put(kind, "new", 1), None),
+            Write(B, expire_part(kind, "old"), None),
+            Wait(200),
+        ]);
+        assert_empty_after(check(kind, &steps, &[("old", None), ("new", None)]), 0);
+    }
+}
+
+#[test]
+fn rows_that_repeat_stored_values_are_derived() {
+    for kind in [Register, Map, SortedSet] {
+        let mut cases = vec![(put(kind, "m", 2), false), (expire_part(kind, "m"), true)];
+        cases.extend(kind.has_parts().then(|| (increment(kind, "m", 1), true)));
+        for (operation, is_derived) in cases {
+            let steps = [Write(A, put(kind, "m", 1), None), Write(A, operation, Some(100))];
+            let world = run(2, ConflictPolicy::Lww, &steps);
+            let row = world.replicas[B].row(&row_id(kind, "m")).unwrap();
+            assert_eq!(row.is_derived(), is_derived, "{row:?}");
+        }
+    }
 }
 
 #[test]
@@ -787,8 +865,22 @@ proptest! {
     }
 
     #[test]
+    fn write_after_the_end_of_all_ttls_is_never_lost(
+        (kind, mut steps) in prop::sample::select(&[Set, Map, SortedSet][..])
+            .prop_flat_map(|kind| (Just(kind), steps(writes_to(kind)))),
+        writer in 0_usize..3,
+    ) {
+        steps.extend([Wait(2000), Write(writer, put(kind, "late", 1), None)]);
+        let mut world = run(3, ConflictPolicy::Lww, &steps);
+        for _ in 0..2 {
+            prop_assert_eq!(read(&world, kind, "late"), Some(1));
+            quiesce(&mut world);
+        }
+    }
+
+    #[test]
     fn score_is_the_last_assignment_plus_the_uncanceled_increments(
-        mut steps in steps((0_u8..8, names(), 1_i64..1000).prop_map(|(choice, name, number)| {
+        steps in steps((0_u8..8, names(), 1_i64..1000).prop_map(|(choice, name, number)| {
             let operation = match choice {
                 0 => remove(SortedSet, name),
                 1 => drop_all(SortedSet),
@@ -798,13 +890,6 @@ proptest! {
             (operation, None)
         })),
     ) {
-        // A drop is exact for up to eight concurrent increments per region.
-        let mut writes = [0; 3];
-        steps.retain(|step| {
-            let Write(region, ..) = step else { return true };
-            writes[*region] += 1;
-            writes[*region] <= 9
-        });
         let mut world = run(3, ConflictPolicy::Lww, &steps);
         let expected = ["x", "y"].map(|name| specified_score(&world, name));
         for _ in 0..2 {

@@ -163,6 +163,11 @@ impl RegisterRow {
         .collect()
     }
 
+    /// Returns whether a TTL change wrote any of the versions.
+    pub(super) fn has_renewals(&self) -> bool {
+        self.versions.iter().any(|version| version.original.is_some())
+    }
+
     /// Turns the versions with the given dots into tombstones.
     fn discard_values(&mut self, dots: &[Dot]) {
         for version in &mut self.versions {

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use crate::model::causality::Dot;
 use crate::model::records::change::has_expired;
-use crate::model::records::rows::{DropMarker, Purge, Row};
+use crate::model::records::rows::{DropMarker, FieldRow, Purge, Row};
 use crate::model::time::WallTime;
 
 impl Row {
@@ -34,12 +34,8 @@ impl Row {
         hidden.retain(is_hidden);
         let expirations = self.rules().expirations().into_iter();
         hidden.extend(expirations.filter_map(|(dot, at)| has_expired(Some(at), now).then_some(dot)));
-        // Part of a counter or of a sum can be hidden although its dot is not.
-        let may_hide_additions = match self {
-            Self::Counter(counter) => counter.ttls.have_expired(now),
-            Self::Field(field) | Self::Score(field) => hides.is_some() && !field.increments.is_empty(),
-            _ => false,
-        };
+        // Part of a sum can be hidden although its dot is not.
+        let may_hide_additions = hides.is_some() && self.as_field().is_some_and(FieldRow::has_increments);
         if hidden.is_empty() && !may_hide_additions {
             return Cow::Borrowed(self);
         }

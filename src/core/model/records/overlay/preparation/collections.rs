@@ -81,7 +81,7 @@ impl Preparation {
 
     /// Ends a collection that has expired, was dropped or has lost its last member, so that the
     /// following write starts a new collection without a TTL.
-    pub(super) fn restart_if_ended<S: RowSource>(
+    fn restart_if_ended<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
         record: &RecordId,
@@ -91,11 +91,51 @@ impl Preparation {
         if let Some(recreate) = marker.recreate(self.now) {
             self.push(workspace, record.clone(), recreate)?;
         } else if let Some(restart) = marker.restart(self.now)
-            && !self.has_members(workspace, record, &marker, HIDDEN_ROWS_PER_WRITE_MAX)?
+            && (marker.has_expired(self.now)
+                || !self.has_members(workspace, record, &marker, HIDDEN_ROWS_PER_WRITE_MAX)?)
         {
             self.push(workspace, record.clone(), restart)?;
         }
         Ok(())
+    }
+
+    /// Makes the preceding writes expire with the collection, if it has a TTL.
+    fn cover_writes<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        record: &RecordId,
+        collection: Collection,
+    ) -> Result<(), ApplyError<S::Error>> {
+        if let Some(cover) = Self::marker(workspace, record, collection)?.cover(self.now) {
+            self.push(workspace, record.clone(), cover)?;
+        }
+        Ok(())
+    }
+
+    /// Executes a write to a set.
+    pub(super) fn update_set<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+        add: &[SubKey],
+        remove: &[SubKey],
+    ) -> Prepared<S> {
+        let removals = remove
+            .iter()
+            .cloned()
+            .map(|member| Delta::MemberRemove { member });
+        if add.is_empty() {
+            return self.write_parts(workspace, request, removals);
+        }
+        let additions = add
+            .iter()
+            .cloned()
+            .map(|member| Delta::MemberAdd { member }.until(request.expires_at));
+        let record = request.record();
+        self.restart_if_ended(workspace, &record, Collection::Set)?;
+        let applied = self.write_parts(workspace, request, removals.chain(additions))?;
+        self.cover_writes(workspace, &record, Collection::Set)?;
+        Ok(applied)
     }
 
     /// Drops a collection, unless it has no rows.
@@ -142,7 +182,7 @@ impl Preparation {
                 }
                 removed += usize::from(state.visible.value().is_some());
             }
-            let delta = state.writer(part).assign(value, request.expires_at);
+            let delta = state.writer(part).assign(value, request.expires_at, self.level);
             version = Some(self.push(workspace, record.clone(), delta)?);
         }
         let mut values = Vec::with_capacity(update.increment.len());
@@ -167,6 +207,9 @@ impl Preparation {
             }
             let json = workspace.visible_row(&id, self.now)?.and_then(|row| row.json());
             values.push(json.and_then(|json| Number::parse(&json)).unwrap_or(*amount));
+        }
+        if !update.only_removes() {
+            self.cover_writes(workspace, &record, collection)?;
         }
         let added = update.set.len();
         let effect = if values.is_empty() {
@@ -244,14 +287,21 @@ impl Preparation {
             }
             (Some(collection), TtlTarget::Record) => {
                 let marker = Self::marker(workspace, &record, collection)?;
-                if self.has_members(workspace, &record, &marker, HIDDEN_ROWS_MAX)? {
-                    if let Some(cancellation) = marker.cancel_premature_restarts(self.now) {
-                        self.push(workspace, record.clone(), cancellation)?;
-                    }
-                    Some(Self::marker(workspace, &record, collection)?.set_ttl(expires_at))
+                let search = self.find_member(workspace, &record, &marker, None, HIDDEN_ROWS_MAX)?;
+                // Members remain in an expired collection only if the TTL reached their region late.
+                let (exists, preceding) = if marker.has_expired(self.now) {
+                    (search == MemberSearch::Found, marker.restart(self.now))
                 } else {
-                    None
+                    (
+                        search != MemberSearch::NotFound,
+                        marker.cancel_premature_restarts(self.now),
+                    )
+                };
+                if let Some(delta) = preceding.filter(|_| exists) {
+                    self.push(workspace, record.clone(), delta)?;
                 }
+                let marker = Self::marker(workspace, &record, collection)?;
+                exists.then(|| marker.set_ttl(expires_at))
             }
             (None, _) => match self.renewal(workspace.row(&record.clone().row())?, request) {
                 Ok(delta) => delta,
@@ -259,8 +309,13 @@ impl Preparation {
             },
         };
         let version = delta
-            .map(|delta| self.push(workspace, record, delta))
+            .map(|delta| self.push(workspace, record.clone(), delta))
             .transpose()?;
+        if let (Some(collection), TtlTarget::Part(_)) = (Collection::for_type(record.record_type), target)
+            && version.is_some()
+        {
+            self.cover_writes(workspace, &record, collection)?;
+        }
         Ok(Ok(Applied {
             version,
             tag: self.tag_after(workspace, request)?,
@@ -309,9 +364,6 @@ impl Preparation {
         ignored: Option<&SubKey>,
         rows_max: usize,
     ) -> Result<MemberSearch, S::Error> {
-        if marker.has_expired(self.now) {
-            return Ok(MemberSearch::NotFound);
-        }
         let is_match = |part: Option<&SubKey>, row: &Row| {
             part != ignored && row.visible_at(self.now, Some(marker)).has_value()
         };

@@ -17,7 +17,7 @@ use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::supervision::Throttle;
 use atoll_storage::Database;
-use atoll_storage::partition::{PartitionScrubber, counters_in};
+use atoll_storage::partition::{PartitionScrubber, derived_rows_in};
 use tokio::time::Instant;
 
 use crate::maintenance::error::ScanError;
@@ -129,7 +129,7 @@ impl Verifier {
         };
         let (scrub, local_rows) = self.database.blocking.run(read).await?;
         let local_rows = Arc::new(local_rows?);
-        let counters = counters_in(&local_rows);
+        let derived = derived_rows_in(&local_rows);
         for connection in self.replicas.connections(partition) {
             let source = connection.peer().node;
             let fetched = self
@@ -149,7 +149,7 @@ impl Verifier {
             let is_caught_up = vector.covers_all(&scrub.vector);
             let plan_repair = |corruption: &LeafCorruption| {
                 let trusts_rows =
-                    is_caught_up && (has_trusted_region || !counters.contains_key(&corruption.leaf));
+                    is_caught_up && (has_trusted_region || !derived.contains_key(&corruption.leaf));
                 let found = repair(*corruption, &local_rows, &peer_rows);
                 let found = found.filter(|found| trusts_rows || !matches!(found, Repair::Sum(_)));
                 Some((corruption.leaf, found?))
@@ -163,10 +163,10 @@ impl Verifier {
         }
         if let Some(example) = corruptions
             .iter()
-            .find_map(|corruption| counters.get(&corruption.leaf))
+            .find_map(|corruption| derived.get(&corruption.leaf))
         {
             let example = describe_row_key(example);
-            tracing::error!(%region, %partition, %example, "a corrupt counter may have been incremented, which would make it wrong in all \
+            tracing::error!(%region, %partition, %example, "a corrupt value may have been incremented or given a new TTL, which would make it wrong in all \
                  regions: see `atoll repair --help`");
         }
         Ok(scrub)

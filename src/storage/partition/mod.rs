@@ -50,7 +50,7 @@ pub use object_reader::ObjectRowReader;
 pub use outcomes::{expired_outcomes, outcome_bytes};
 pub use purge_index::{PurgeBatch, PurgeEntries, PurgeScan};
 pub use rows::{ReadError, StoredRows, get_each, read_value, scan, scan_in_order};
-pub use scrub::{PartitionScrubber, counters_in, rows_changed};
+pub use scrub::{PartitionScrubber, derived_rows_in, rows_changed};
 pub use search_index::{SearchIndex, SearchIndexGoal};
 pub use snapshot_install::finish_installs;
 pub use snapshot_receiver::SnapshotReceiver;

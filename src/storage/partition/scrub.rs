@@ -13,7 +13,8 @@ use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::partitions::repair::{EncodedRows, LeafCorruption};
 use atoll_core::model::partitions::{DigestSum, DigestTree, LeafId, RowHasher};
-use atoll_core::model::records::{RecordType, target_row};
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::records::target_row;
 use atoll_runtime::env::store::{Family, Store, StoreView};
 use bytes::Bytes;
 
@@ -94,24 +95,21 @@ impl PartitionScrubber {
     }
 }
 
-/// Returns the key of one counter row for each digest leaf that contains a counter.
+/// Returns the key of one [derived](Row::is_derived) row for each digest leaf that contains any.
 ///
-/// A corrupt counter can spread: an increment computes a new total from the stored row, and all
-/// regions adopt that total. A counter can therefore be wrong even if all regions agree on its
-/// value.
-pub fn counters_in(rows: &EncodedRows) -> BTreeMap<LeafId, Bytes> {
+/// Corruption can spread through such a row: an increment or a TTL change computes a value from the
+/// stored row, and all regions adopt that value. The row can therefore be wrong even if all regions
+/// agree on it.
+pub fn derived_rows_in(rows: &EncodedRows) -> BTreeMap<LeafId, Bytes> {
     let hasher = RowHasher::default();
-    let is_counter = |key: &&Bytes| {
-        let key = RowKey::decode(key);
-        key.is_ok_and(|key| {
-            matches!(
-                key.row.record.record_type,
-                RecordType::Counter | RecordType::BoundedCounter
-            )
-        })
+    let is_derived = |&(key, row): &(&Bytes, &Bytes)| {
+        let row = RowKey::decode(key)
+            .ok()
+            .and_then(|key| values::decode_row(key.row.record.record_type, row).ok());
+        row.as_ref().is_some_and(Row::is_derived)
     };
-    let counters = rows.keys().filter(is_counter);
-    counters.map(|key| (hasher.leaf(key), key.clone())).collect()
+    let derived = rows.iter().filter(is_derived);
+    derived.map(|(key, _)| (hasher.leaf(key), key.clone())).collect()
 }
 
 /// Returns the encoded keys of all rows changed between two version vectors, or `None` if the log

@@ -7,7 +7,7 @@ use atoll_core::format::keys::digest::encode_sum;
 use atoll_core::model::ids::Key;
 use atoll_core::model::partitions::repair::{Repair, RowSelection, known_rows, repair};
 use atoll_core::model::partitions::{DigestUpdate, hashed_part};
-use atoll_core::model::records::rows::Row;
+use atoll_core::model::records::RecordType;
 use atoll_core::model::request::Operation;
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Durability, WriteSet};
@@ -280,5 +280,5 @@ fn incremented_corrupt_counter_converges_but_is_flagged() {
     assert_eq!(counter(&remote).1.value(), 106);
     let corruption = found.mismatches()[0];
     assert_eq!(repair(corruption, &local, &remote), Some(Repair::Sum(corruption)));
-    assert_eq!(counters_in(&local), [(corruption.leaf, key)].into());
+    assert_eq!(derived_rows_in(&local), [(corruption.leaf, key)].into());
 }

@@ -365,7 +365,7 @@ impl Counter<'_> {
                 }
                 return inherited.map(|()| result);
             }
-            Reclaim { region, .. } => self.collect_changes_of(region).await?,
+            Reclaim { region, sold } => return self.reclaim(region, sold).await,
             // Rebalancing is best-effort, because a decrement fetches any missing rights.
             Rebalance {
                 in_other_regions: true,
@@ -388,6 +388,34 @@ impl Counter<'_> {
             _ => drop(timeout_at(deadline, self.fetch(0, 0)).await),
         }
         self.commit(operation).await
+    }
+
+    /// Releases the frozen rights of `region` for an operator. Fails unless they include all `sold`
+    /// units.
+    async fn reclaim(&self, region: RegionId, sold: u64) -> Result<QueryResult, RequestError> {
+        self.collect_changes_of(region).await?;
+        let shortage = |frozen: i128| {
+            let key = self.record.key.as_str();
+            RequestError::Conflict(format!(
+                "{region} has {frozen} frozen rights in the bounded counter {key:?}, so {sold} sold units \
+                 cannot be subtracted, and nothing was changed; if no earlier reclaim has subtracted \
+                 these sales, subtract the excess with `atoll bounded-counter add`, and then reclaim \
+                 with `--sold {frozen}`"
+            ))
+        };
+        if let Some(ledger) = self.ledger()? {
+            let frozen = ledger.reclaimable(region, self.replica()).max(0);
+            if frozen < i128::from(sold) {
+                return Err(shortage(frozen));
+            }
+        }
+        let result = self.commit(Reclaim { region, sold }).await?;
+        // A concurrent request can release the rights after the check.
+        let is_no_op = matches!(&result, QueryResult::Written(written) if written.outcome.is_ok() && written.version().is_none());
+        if sold > 0 && is_no_op {
+            return Err(shortage(0));
+        }
+        Ok(result)
     }
 
     /// Tries to obtain `needed` rights in total, or a fair share if `needed` is 0. Succeeds if the

@@ -76,14 +76,16 @@ async fn change(node: &ClusterNode, target: &str, body: &str) {
     until(async || node.handles().peers.list().changing().next().is_none()).await;
 }
 
+/// Also checks that sales are neither ignored nor subtracted twice.
 async fn reclaim_from_eu(node: &ClusterNode, sold: u64) {
-    for _ in 0..2 {
-        node.write(
-            &format!("POST {PATH}/reclaim"),
-            &json!({"region": "eu", "sold": sold}).to_string(),
-        )
-        .await;
-    }
+    let target = format!("POST {PATH}/reclaim");
+    let body = |sold: u64| json!({"region": "eu", "sold": sold}).to_string();
+    let excessive = node.request(&target, &[], &body(1000)).await;
+    excessive.problem(409, "conflict");
+    node.write(&target, &body(sold)).await;
+    let repeated = node.request(&target, &[], &body(sold.max(1))).await;
+    repeated.problem(409, "conflict");
+    node.write(&target, &body(0)).await;
 }
 
 #[tokio::test]

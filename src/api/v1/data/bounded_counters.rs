@@ -83,7 +83,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/data/{namespace}/bounded_counters/{key}/reclaim",
         "Releases the frozen rights of a region that was evicted or lost data.\n\nAll remaining \
-         regions must be reachable. Repeating the request has no effect.",
+         regions must be reachable. Fails with 409 and changes nothing if `sold` exceeds the frozen \
+         rights, which includes repeating a successful request.",
         Handler::Write(BoundedCounter, Some(RECLAIM), reclaim),
         Reveals::Addressed,
         EngineChoice::Namespace,

@@ -16,10 +16,10 @@ stop_node eu-west-1 KILL
 atoll region evict eu-west --force --yes
 fails 'frozen|unavailable' atoll bounded-counter add shop tickets -986
 
-# Reclaiming is idempotent, and releases exactly the unsold tickets.
+# Reclaiming releases exactly the unsold tickets, and cannot subtract the sales twice.
 block 'bounded-counter reclaim'
 grep '^tickets$' "$OUTPUT"
-step 'bounded-counter reclaim'
+fails 'has 0 frozen rights' atoll bounded-counter reclaim shop tickets --from eu-west --sold 12
 prints '^986$' atoll bounded-counter get shop tickets
 atoll bounded-counter add shop tickets -986
 fails 'sold.out' atoll bounded-counter add shop tickets -1

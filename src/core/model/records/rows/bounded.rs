@@ -191,6 +191,17 @@ impl Ledger {
         usable.min(self.remaining()).max(0)
     }
 
+    /// Returns the rights of `region` that `origin` takes over by reclaiming them.
+    #[must_use]
+    pub fn reclaimable(&self, region: RegionId, origin: ReplicaId) -> i128 {
+        let held = self.held_by(|holder| holder.region == region);
+        if region == origin.region {
+            held.saturating_sub(self.usable(origin))
+        } else {
+            held
+        }
+    }
+
     /// Returns the number of rights to transfer. The number depends on the recipient's current
     /// rights, so repeating a request does not drain the donor.
     fn grant(&self, from: ReplicaId, to: ReplicaId, needed: u64) -> i128 {
@@ -235,10 +246,10 @@ impl Ledger {
             BoundedOperation::Reclaim { region, sold } => {
                 let others = self.accounts.keys().filter(|opened| opened.replica != origin);
                 absorbed.extend(others.copied().filter(|opened| opened.replica.region == region));
-                let mut amount = self.held_by(|holder| holder.region == region);
-                if region == origin.region {
-                    amount = amount.saturating_sub(self.usable(origin));
-                } else if let Some((holder, _)) = self.entries().find(|(holder, _)| holder.region == region) {
+                let amount = self.reclaimable(region, origin);
+                if region != origin.region
+                    && let Some((holder, _)) = self.entries().find(|(holder, _)| holder.region == region)
+                {
                     entries.extend([(holder, amount.saturating_neg()), (origin, amount)]);
                 }
                 entries.push((origin, -amount.clamp(0, sold.into())));

@@ -103,6 +103,10 @@ impl ChunkStore for SimChunks {
         self.memory.corruptions_detected()
     }
 
+    fn take_corrupt(&self) -> Vec<ChunkId> {
+        self.memory.take_corrupt()
+    }
+
     fn usage(&self) -> ChunkUsage {
         self.memory.usage()
     }

@@ -549,7 +549,8 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     assert_eq!(verify().1, [lost]);
     std::fs::remove_dir_all(data.path().join("chunks")).unwrap();
     let (chunks, _) = verify();
-    assert_eq!((chunks.corrupt.count, chunks.missing.count), (3, 1));
+    assert_eq!((chunks.corrupt.count, chunks.missing.count), (1, 1));
+    assert_eq!(chunks.lost_unneeded, 2, "only the manifest is referenced");
     // Every object that shares a missing or corrupt chunk is named.
     fixture.add_references(2, &[absent]);
     fixture.add_references(3, &[present]);

@@ -13,11 +13,11 @@ use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{Family, Store, StoreError};
 use serde::Serialize;
 
-use crate::chunk_demand::find_locally;
+use crate::chunk_demand::{DemandReader, find_locally};
 use crate::chunk_references::{ReferenceStatus, all_needed_by, needed_by, reference_key, referenced_after};
 use crate::chunks::check_chunks;
 use crate::disks::Disks;
-use crate::pack_catalog::PackLookup;
+use crate::pack_catalog::{PackCatalog, PackLookup};
 
 /// Maximum number of example chunks reported for each kind of problem. Further occurrences usually
 /// have the same cause.
@@ -47,8 +47,11 @@ impl ChunkExamples {
 pub struct VerifiedChunks {
     /// Number of chunks stored on the node.
     pub stored: u64,
-    /// Stored chunks whose contents are corrupt.
+    /// Stored chunks whose contents are corrupt, and needed chunks whose files are missing.
     pub corrupt: ChunkExamples,
+    /// Number of chunks whose files are missing, and that no row needs or that a pack has replaced.
+    /// The node does not fetch such a chunk again, and only removes its index entry (decision 0163).
+    pub lost_unneeded: u64,
     /// Chunks that rows reference but that are neither on this node nor in a pack. They may be lost
     /// or may not have arrived yet, because rows replicate ahead of their chunks. Chunk arrivals
     /// are not recorded, so the two cases cannot be distinguished.
@@ -97,23 +100,28 @@ pub fn verify_chunks(
     mut report: impl FnMut(String),
 ) -> Result<VerifiedChunks, StoreError> {
     let mut chunks = VerifiedChunks::default();
-    let miscounted = check_chunks(disks.clone(), Arc::clone(store), cipher, |id, put_at, read| {
+    let miscounted = check_chunks(disks.clone(), Arc::clone(store), cipher, |checked| {
+        let id = checked.id;
         chunks.stored += 1;
         let status = ReferenceStatus::read(store.as_ref(), &id)?;
         chunks.without_owner += u64::from(!status.has_owner);
         // `<=`: the same boundary as in `ReferenceStatus`. Chunks listed in a manifest become
         // collectable with the manifest.
-        if put_at.plus(unused_for) <= now
+        if checked.put_at.plus(unused_for) <= now
             && status.is_released
             && !status.is_used
             && status.is_unused_for(unused_for, now)
         {
             chunks.unused.add(id.to_string());
         }
-        if read.is_err() {
+        if checked.is_lost && (!status.has_owner || is_covered(store.as_ref(), &id, now)) {
+            chunks.lost_unneeded += 1;
+            return Ok(());
+        }
+        if checked.read.is_err() {
             chunks.add_incomplete(store.as_ref(), &id)?;
         }
-        let bytes = read.unwrap_or_else(|error| {
+        let bytes = checked.read.unwrap_or_else(|error| {
             chunks.corrupt.add(error.to_string());
             None
         });
@@ -135,6 +143,14 @@ pub fn verify_chunks(
     miscounted.into_iter().for_each(report);
     find_missing(store.as_ref(), &mut chunks)?;
     Ok(chunks)
+}
+
+/// Returns whether this node's part of the catalog proves that a pack replaces a replica.
+fn is_covered(store: &dyn Store, chunk: &ChunkId, now: WallTime) -> bool {
+    let demand = DemandReader { store, now };
+    demand
+        .is_covered(PackCatalog::local(store), chunk)
+        .unwrap_or(false)
 }
 
 fn find_missing(store: &dyn Store, chunks: &mut VerifiedChunks) -> Result<(), StoreError> {

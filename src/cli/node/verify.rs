@@ -31,7 +31,7 @@ use crate::units;
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Without --data, checks every object version in the region of --endpoint, and lists the versions whose data is on no node of any region. A version is reported as unknown instead of lost if a node is unreachable. Exits with 0 if all data exists and 1 otherwise.
+    after_help = "Without --data, reads every object version in the region of --endpoint, including cold data, and lists the versions whose data is missing or corrupt on every node of every region. A version is reported as unknown instead of lost if a node is unreachable. Exits with 0 if all data matches its hashes and 1 otherwise.
 
 With --data, reads all data and checks that rows decode, digests match a full scan, the listing and search indexes match the rows, logs have no gaps, and object chunks are intact. Exits with 0 if all checks pass, and with 1 if a check fails or needs other nodes. The node must be stopped.
 
@@ -45,6 +45,9 @@ pub(crate) struct VerifyArgs {
     /// Data directory of a stopped node, or the DIR of `atoll serve DIR`
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Only locate the data of objects, which does not detect corruption
+    #[arg(long, conflicts_with = "data")]
+    quick: bool,
     /// Treat missing and unused chunks as errors
     ///
     /// Use this if `atoll status` reported no missing chunks before the node was stopped, and the
@@ -96,8 +99,13 @@ impl VerifyArgs {
             self.data = Some(dir.data());
         }
         let Some(data) = &self.data else {
+            let depth = if self.quick {
+                CheckDepth::Locate
+            } else {
+                CheckDepth::Read
+            };
             return client_command::run(connection, async |context| {
-                Box::pin(missing_objects::run(CheckDepth::Locate, context)).await
+                Box::pin(missing_objects::run(depth, context)).await
             });
         };
         permissions::create_private_files();
@@ -141,7 +149,7 @@ fn to_json(report: &VerifyReport, passed: bool) -> serde_json::Value {
         "region": identity.region, "node": identity.node,
         "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
         "corrupt_chunks": chunks.corrupt, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
-        "chunks_without_owner": chunks.without_owner,
+        "chunks_without_owner": chunks.without_owner, "lost_unneeded_chunks": chunks.lost_unneeded,
         "unverified_chunks": chunks.unverified, "complete": report.is_complete(),
         "incomplete_objects": incomplete_objects(report).map(|(bucket, key, version)| {
             serde_json::json!({"bucket": bucket, "key": key, "version": version})
@@ -216,6 +224,12 @@ fn describe(report: &VerifyReport, is_strict: bool) -> String {
         let count = chunks.without_owner;
         text.push_str(&format!(
             "{count} of the chunks have no owner and will be removed after the grace period\n"
+        ));
+    }
+    if chunks.lost_unneeded > 0 {
+        let count = chunks.lost_unneeded;
+        text.push_str(&format!(
+            "{count} of the chunks have lost their files, but need no repair because they are unreferenced or packed\n"
         ));
     }
     for finding in &report.findings {

@@ -141,7 +141,7 @@ impl Worker for ShardScrubber {
     }
 }
 
-/// Refetches the replicas of lost disks and drains disks. Fails while a disk has failed, which
+/// Refetches corrupt and lost replicas, and drains disks. Fails while a disk has failed, which
 /// degrades the node's health.
 async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Failure> {
     let is_cold_failing = region.is_cold_store_failing();
@@ -162,6 +162,9 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
 
 /// Locates the replicas on the current disks, and returns whether a drain has more replicas to move.
 pub(super) async fn reconcile_chunks(region: &PackRegion) -> Result<bool, Failure> {
+    // Packing and compaction skip a corrupt replica, so nothing else would fetch it again.
+    let corrupt = region.chunks.stored().take_corrupt();
+    region.chunks.new_references.push(corrupt);
     let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
     if changes.has_lost_chunks {
         region.chunks.changes.replicas.mark_uncertain();

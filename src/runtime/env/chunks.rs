@@ -187,6 +187,9 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Counts the times that a chunk that was presumed intact has been found corrupt. Does not block.
     fn corruptions_detected(&self) -> u64;
 
+    /// Returns the chunks that any read has found corrupt since the previous call. Does not block.
+    fn take_corrupt(&self) -> Vec<ChunkId>;
+
     /// Returns whether a disk operation has been in flight for so long that clients time out.
     fn is_stalled(&self) -> bool {
         self.time_until_stall() == Some(Duration::ZERO)

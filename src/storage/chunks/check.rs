@@ -21,8 +21,18 @@ struct SegmentTally {
     bytes: u64,
 }
 
-/// Reads every chunk in a data directory and calls `visit` with the chunk's ID, the time of its
-/// last `put`, and its data. Returns a description of each segment whose usage counters are wrong.
+/// The result of reading an indexed chunk.
+pub(crate) struct CheckedChunk {
+    pub(crate) id: ChunkId,
+    /// Time of the last `put`.
+    pub(crate) put_at: WallTime,
+    /// Whether the segment file is missing, or is on a failed disk.
+    pub(crate) is_lost: bool,
+    pub(crate) read: Result<Option<Bytes>, ChunkError>,
+}
+
+/// Reads every chunk in a data directory and calls `visit` with the result. Returns a description
+/// of each segment whose usage counters are wrong.
 ///
 /// # Errors
 /// Fails if the directory cannot be read, index recovery fails or `visit` fails.
@@ -30,7 +40,7 @@ pub(crate) fn check_chunks(
     disks: Disks,
     store: Arc<dyn Store>,
     cipher: Option<Arc<Cipher>>,
-    mut visit: impl FnMut(ChunkId, WallTime, Result<Option<Bytes>, ChunkError>) -> Result<(), StoreError>,
+    mut visit: impl FnMut(CheckedChunk) -> Result<(), StoreError>,
 ) -> Result<Vec<String>, StoreError> {
     let index = Arc::new(recovery::open(disks, store, cipher)?.index);
     let reader = SegmentReader::new(Arc::clone(&index));
@@ -43,7 +53,12 @@ pub(crate) fn check_chunks(
         for (id, location) in page {
             match reader.read(&id) {
                 Err(ChunkError::Store(error)) => return Err(error),
-                read => visit(id, location.put_at, read)?,
+                read => visit(CheckedChunk {
+                    id,
+                    put_at: location.put_at,
+                    is_lost: index.disk_of(location.segment).is_none(),
+                    read,
+                })?,
             }
             let tally = found.entry(location.segment).or_default();
             tally.chunks += 1;

@@ -44,15 +44,10 @@ fn segment_path(data: &Path, segment: SegmentNumber) -> PathBuf {
 /// Checks the chunk store and returns all corruption and accounting errors.
 fn findings(data: &Path, store: &MemoryStore) -> Vec<String> {
     let mut findings = Vec::new();
-    let miscounted = check_chunks(
-        Disks::new(data, 0),
-        Arc::new(store.clone()),
-        None,
-        |_, _, read| {
-            findings.extend(read.err().map(|error| error.to_string()));
-            Ok(())
-        },
-    );
+    let miscounted = check_chunks(Disks::new(data, 0), Arc::new(store.clone()), None, |checked| {
+        findings.extend(checked.read.err().map(|error| error.to_string()));
+        Ok(())
+    });
     findings.extend(miscounted.unwrap());
     findings
 }

@@ -208,6 +208,7 @@ async fn corruption_is_detected_and_repaired_by_put(harness: &mut dyn ChunkStore
         }
         chunks.get(ids[1]).await.unwrap_err();
         assert_eq!(chunks.corruptions_detected(), detected + 1);
+        assert_eq!(chunks.take_corrupt(), [ids[1]]);
         assert_eq!(chunks.has(&ids).await.unwrap(), [true, false]);
         chunks.put(bad.clone().into()).await.unwrap();
         assert_eq!(chunks.has(&ids).await.unwrap(), [true, true]);

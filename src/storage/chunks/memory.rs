@@ -72,6 +72,7 @@ struct State {
     chunks: BTreeMap<ChunkId, Stored>,
     put_error: Option<StoreError>,
     corruptions_detected: u64,
+    unreported: Vec<ChunkId>,
     cipher: Option<Arc<Cipher>>,
 }
 
@@ -91,7 +92,10 @@ impl State {
         {
             return Ok(Some(bytes));
         }
-        self.corruptions_detected += u64::from(stored.corruption == Corruption::Undetected);
+        if stored.corruption == Corruption::Undetected {
+            self.corruptions_detected += 1;
+            self.unreported.push(id);
+        }
         stored.corruption = Corruption::Detected;
         let detail = "injected fault".to_owned();
         Err(ChunkError::Corrupt { id, detail })
@@ -345,6 +349,10 @@ impl ChunkStore for MemoryChunks {
 
     fn corruptions_detected(&self) -> u64 {
         self.memory.corruptions_detected()
+    }
+
+    fn take_corrupt(&self) -> Vec<ChunkId> {
+        std::mem::take(&mut self.memory.0.lock().unreported)
     }
 
     fn usage(&self) -> ChunkUsage {

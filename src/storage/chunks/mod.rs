@@ -153,6 +153,7 @@ impl FileChunks {
             removing: Vec::new(),
             lost: index.lost_segments(),
             scanned: Vec::new(),
+            scanned_newest: SegmentNumber::default(),
         };
         let spawned = spawn_thread("chunks", move || writer.run());
         let (thread, exit) = spawned.map_err(|error| store_error(&dir, &error))?;
@@ -575,6 +576,10 @@ impl ChunkStore for FileChunks {
 
     fn corruptions_detected(&self) -> u64 {
         self.reader.corruptions_detected()
+    }
+
+    fn take_corrupt(&self) -> Vec<ChunkId> {
+        self.reader.take_corrupt()
     }
 
     fn usage(&self) -> ChunkUsage {

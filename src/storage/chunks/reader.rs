@@ -27,6 +27,8 @@ pub(super) struct SegmentReader {
     /// Segment and offset of each record found to be corrupt.
     corrupt: Mutex<BTreeSet<(SegmentNumber, u64)>>,
     corruptions_detected: AtomicU64,
+    /// The chunks that were found corrupt since the last call of [`Self::take_corrupt`].
+    unreported: Mutex<BTreeSet<ChunkId>>,
 }
 
 impl SegmentReader {
@@ -35,6 +37,7 @@ impl SegmentReader {
             index,
             corrupt: Mutex::default(),
             corruptions_detected: AtomicU64::new(0),
+            unreported: Mutex::default(),
         }
     }
 
@@ -44,6 +47,10 @@ impl SegmentReader {
 
     pub(super) fn corruptions_detected(&self) -> u64 {
         self.corruptions_detected.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn take_corrupt(&self) -> Vec<ChunkId> {
+        std::mem::take(&mut *self.unreported.lock()).into_iter().collect()
     }
 
     /// Returns whether the record at `location` is known to be corrupt or lost.
@@ -159,6 +166,7 @@ impl SegmentReader {
             let is_new = corrupt.insert((location.segment, location.offset));
             self.corruptions_detected
                 .fetch_add(u64::from(is_new), Ordering::Relaxed);
+            self.unreported.lock().extend(is_new.then_some(*id));
         }
         let file = path.unwrap_or_else(|| segment::path(&PathBuf::new(), location.segment));
         ChunkError::Corrupt {

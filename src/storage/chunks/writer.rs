@@ -53,6 +53,8 @@ pub(super) struct SegmentWriter {
     pub(super) lost: BTreeSet<SegmentNumber>,
     /// The segment directories and their modification times at the last scan.
     pub(super) scanned: Vec<(PathBuf, Option<SystemTime>)>,
+    /// The newest segment at the last scan. A directory can be created and deleted between two scans.
+    pub(super) scanned_newest: SegmentNumber,
 }
 
 impl Drop for SegmentWriter {
@@ -210,12 +212,13 @@ impl SegmentWriter {
                 (directory, modified.ok())
             })
             .collect();
-        if directories == self.scanned {
+        if directories == self.scanned && self.appender.newest == self.scanned_newest {
             return Ok(false);
         }
         self.recover()?;
         self.appender.newest = self.appender.newest.max(recovery::scan(&index)?);
         self.scanned = directories;
+        self.scanned_newest = self.appender.newest;
         let lost = index.lost_segments();
         self.appender.idle.retain(|open| !lost.contains(&open.number));
         let has_lost = !lost.is_subset(&self.lost);

@@ -98,6 +98,18 @@ async fn corrupt_and_undecodable_segments_leave_a_draining_disk() {
 }
 
 #[tokio::test]
+async fn directory_that_existed_only_between_two_scans_is_lost() {
+    let data = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a"]);
+    let store = Arc::new(MemoryStore::new());
+    let chunks = FileChunks::open(disks, store, None, Arc::new(SystemClock::default())).unwrap();
+    assert!(!chunks.reconcile_disks().await.unwrap().has_lost_chunks);
+    chunks.put(Bytes::from("lost").into()).await.unwrap();
+    fs::remove_dir_all(data.path().join("a").join(CHUNKS_DIRECTORY)).unwrap();
+    assert!(chunks.reconcile_disks().await.unwrap().has_lost_chunks);
+}
+
+#[tokio::test]
 async fn replicas_follow_added_drained_and_lost_disks() {
     let data = TempDir::new().unwrap();
     let disks = disks_in(&data, &[]);

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -60,7 +61,30 @@ async fn start(tables: &str) -> Cluster {
     start_region(3, tables).await
 }
 
+fn put(cluster: &Cluster, key: &str, number: usize) {
+    let file = cluster.dir().join("object");
+    fs::write(&file, content(number)).unwrap();
+    let target = format!("photos/{key}");
+    run(cluster, &["object", "put", file.to_str().unwrap(), &target]).expect(0);
+}
+
+async fn restart_with(cluster: &Cluster, old: &str, new: &str) {
+    stop_nodes(cluster).await;
+    for node in cluster.nodes() {
+        node.edit_config(|text| text.replace(old, new));
+    }
+    start_nodes(cluster).await;
+}
+
 async fn start_region(nodes: usize, tables: &str) -> Cluster {
+    let cluster = start_unpacked(nodes, tables).await;
+    // Packing starts only now, so that all objects share one pack.
+    restart_with(&cluster, "pack_after_ms = 600000", "pack_after_ms = 200").await;
+    wait_until_packed(&cluster).await;
+    cluster
+}
+
+async fn start_unpacked(nodes: usize, tables: &str) -> Cluster {
     let cluster = Cluster::builder()
         .regions(1)
         .nodes(nodes)
@@ -86,27 +110,9 @@ async fn start_region(nodes: usize, tables: &str) -> Cluster {
     }
     start_nodes(&cluster).await;
     run(&cluster, &["bucket", "create", "photos"]).expect(0);
-    let file = cluster.dir().join("object");
     for number in 0..OBJECTS {
-        fs::write(&file, content(number)).unwrap();
-        run(
-            &cluster,
-            &[
-                "object",
-                "put",
-                file.to_str().unwrap(),
-                &format!("photos/{number}"),
-            ],
-        )
-        .expect(0);
+        put(&cluster, &number.to_string(), number);
     }
-    // Packing starts only now, so that all objects share one pack.
-    stop_nodes(&cluster).await;
-    for node in cluster.nodes() {
-        node.edit_config(|text| text.replace("pack_after_ms = 600000", "pack_after_ms = 200"));
-    }
-    start_nodes(&cluster).await;
-    wait_until_packed(&cluster).await;
     cluster
 }
 
@@ -263,6 +269,60 @@ async fn rebuild_covers_placements_cold_data_encryption_and_corrupt_entries() {
             assert!(fs::read(file).unwrap() == content(number), "{name}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verify_finds_an_object_whose_replicas_are_all_corrupt() {
+    let cluster = start_unpacked(3, TABLES).await;
+    run(&cluster, &["verify"]).expect(0);
+    run(&cluster, &["verify", "--quick"])
+        .expect(0)
+        .expect_stderr(&["the data was not read"]);
+    let sample = content(0)[..64].to_vec();
+    wait_until("every replica of the object is corrupt", async || {
+        let mut found = Vec::new();
+        for file in files(&cluster, "chunks") {
+            let bytes = fs::read(&file).unwrap();
+            let offset = bytes.windows(sample.len()).position(|window| window == sample);
+            found.extend(offset.map(|offset| (file, offset as u64)));
+        }
+        check(found.len() == 3, format!("{found:?}"))?;
+        for (path, offset) in found {
+            let file = fs::File::options().write(true).open(path).unwrap();
+            file.write_all_at(&[!sample[0]], offset).unwrap();
+        }
+        Ok::<_, String>(())
+    })
+    .await;
+    let output = run(&cluster, &["verify"]).expect(1).expect_stderr(&["1 lost"]);
+    assert!(output.stdout.contains("key \"0\""), "{}", output.stdout);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a three-node region twice"]
+async fn node_that_has_repaired_its_lost_replicas_passes_verification() {
+    let cluster = start("[storage]\npack_after_ms = 600000\npack_interval_ms = 500\n").await;
+    restart_with(&cluster, "pack_after_ms = 200", "pack_after_ms = 600000").await;
+    put(&cluster, "packed", 0);
+    put(&cluster, "deleted", OBJECTS);
+    put(&cluster, "replicated", OBJECTS + 1);
+    run(&cluster, &["object", "delete", "photos/deleted"]).expect(0);
+    cluster.converged().await;
+    let node = &cluster.nodes()[0];
+    let directory = cluster.dir().join("disks").join(node.node()).join("chunks");
+    fs::remove_dir_all(&directory).unwrap();
+    read(&cluster, 0).unwrap();
+    wait_until("the only needed replica is repaired", async || {
+        let sizes = files_below(&directory).into_iter().flat_map(fs::metadata);
+        let bytes: u64 = sizes.map(|file| file.len()).sum();
+        let status = node.call("GET", "/v1/cluster/status", "").await.json();
+        check(
+            bytes > OBJECT_BYTES as u64 && status["missing_chunks"] == 0,
+            status,
+        )
+    })
+    .await;
+    cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

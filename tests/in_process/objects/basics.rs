@@ -199,6 +199,20 @@ async fn lost_chunk_is_missing_until_uploaded_again() {
     assert_eq!(site.missing_chunk_count(), 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn corrupt_chunk_that_packing_skips_is_scheduled_for_repair() {
+    let site = start_node().await;
+    let stored = site.store_object("a", &content("a", 50_000)).await;
+    let written = site.put_object("a", &stored, Consistency::LocalQuorum, Precondition::None);
+    assert!(written.await.unwrap());
+    sleep(Duration::from_secs(5)).await;
+    let ids = version_of(&stored).chunks();
+    site.disk.chunks.corrupt(&ids[0]);
+    assert_eq!(site.chunks().stored().get_many(&ids).await, [None]);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(site.missing_chunk_count(), 1);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chunks_replicate_in_background_and_are_fetched_on_read() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;

@@ -33,7 +33,11 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
         "limit",
         "Maximum number of versions to check. Defaults to 1000, which is also the cap",
     ),
-    Choice("read", "Whether to read and verify all data", &["true", "false"]),
+    Choice(
+        "read",
+        "Whether to read and verify all data. Otherwise, corrupt data can count as present",
+        &["true", "false"],
+    ),
 ])
 .responses(200, "The affected versions", json::<MissingObjectPage>())];
 

@@ -42,6 +42,9 @@ pub(crate) async fn run(depth: CheckDepth, context: &mut Context) -> Result<Comm
             }
         }
     }
+    if depth == CheckDepth::Locate {
+        note("the data was not read, so it may be corrupt: omit --quick to check it");
+    }
     Ok(CommandOutcome::from(is_complete))
 }
 

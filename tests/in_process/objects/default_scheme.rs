@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::objects::{Pack, Scheme};
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use crate::harness::objects::content;
 use crate::harness::{ClusterBuilder, ClusterNode, TestCluster, until};
 
-const STORAGE: &str = "[storage]\npack_after_ms = 200\npack_interval_ms = 100\nrepair_after_ms = 500\n\
+const STORAGE: &str = "[storage]\npack_after_ms = 200\npack_interval_ms = 100\n\
                        read_cache_bytes = 0\nscrub_interval_ms = 1000";
 const NODES: [&str; 3] = ["us-1", "us-2", "us-3"];
 
@@ -72,7 +73,6 @@ fn is_reported(cluster: &TestCluster, text: &str) -> bool {
 }
 
 #[tokio::test]
-#[ignore = "slow: scripts/test --full ignored"]
 async fn old_stripes_are_reported_until_the_upgrade_is_finalized() {
     let is_upgraded = Arc::new(AtomicBool::new(false));
     let shared = Arc::clone(&is_upgraded);
@@ -114,6 +114,8 @@ async fn old_stripes_are_converted_to_survive_two_losses() {
 #[tokio::test]
 async fn stripe_regains_redundancy_on_mostly_full_disks() {
     let mut cluster = region_with_old_stripe(region(3)).await;
+    // In the other tests, a node that starts slowly must not count as lost and narrow the stripe.
+    cluster.config.storage.repair_after = Duration::from_millis(500);
     cluster.disk("us-1").shards.set_used_percent(73);
     cluster.disk("us-2").shards.set_used_percent(90);
     cluster.start_nodes(&NODES).await;

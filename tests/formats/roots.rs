@@ -116,6 +116,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_core::model::records::rows::Row>();
     sampler.add::<atoll_core::model::records::rows::Summary>();
     sampler.add::<atoll_core::model::objects::Reclaimable>();
+    sampler.add::<atoll_core::model::objects::ScanProgress>();
     sampler.add::<atoll_core::model::objects::StorageReport>();
     sampler.add::<atoll_core::model::namespaces::usage::Usage>();
     sampler.add::<atoll_core::model::cluster::Witnesses>();

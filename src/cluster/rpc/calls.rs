@@ -18,8 +18,8 @@ use atoll_core::model::cluster::{Epoch, ExposureReport, LinkUsage, Proposal, Reg
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::objects::{
     CatalogTotals, ChunkId, ChunkScope, Evidence, PackChange, PackDescription, PackId, QuarantineAction,
-    QuarantineReport, Reclaimable, Shard, ShardId, ShardState, SlotPage, SlotQuery, SlotSet, StorageReport,
-    Tier,
+    QuarantineReport, Reclaimable, ScanProgress, Shard, ShardId, ShardState, SlotPage, SlotQuery, SlotSet,
+    StorageReport, Tier,
 };
 use atoll_core::model::records::{RowId, Version};
 use atoll_core::model::request::Request;
@@ -96,6 +96,7 @@ define_rpcs! {
     SyncSlots(revision: u64) -> RpcResult<(SlotSet, bool)> = PackRequest::SyncSlots(revision);
     SendPackHints(hints: PackHints) -> RpcResult<()> = PackRequest::Hint(hints);
     GetStorageReport -> RpcResult<StorageReport> = PackRequest::Report;
+    RefreshStorageReport -> RpcResult<ScanProgress> = PackRequest::RefreshReport;
     CountPacks(slots: SlotSet, after: Option<PackId>) -> RpcResult<(CatalogTotals, Option<PackId>)> =
         PackRequest::CountPacks(slots, after);
     GetReclaimable -> RpcResult<Reclaimable> = PackRequest::Reclaimable;

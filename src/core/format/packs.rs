@@ -90,6 +90,9 @@ pub enum PackRequest {
     /// Returns the totals of some of the packs in these slots that follow the cursor, and the next
     /// cursor unless all of them have been counted.
     CountPacks(SlotSet, Option<PackId>),
+    /// Starts the scans that the node's report is missing, waits briefly for them, and returns the
+    /// [`ScanProgress`](crate::model::objects::ScanProgress).
+    RefreshReport,
 }
 
 impl PackRequest {
@@ -113,6 +116,7 @@ impl PackRequest {
             Self::DeleteShard(_)
             | Self::SyncSlots(_)
             | Self::Report
+            | Self::RefreshReport
             | Self::CountPacks(..)
             | Self::Reclaimable
             | Self::HasMissingChunks(_)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_core::model::cluster::poll_spacing;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::{Pack, PackId, PackState};
+use atoll_core::model::objects::{Pack, PackId, PackState, ScanProgress};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::Clock as _;
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
@@ -19,6 +19,7 @@ use crate::erasure_coding::compactor::{Compactor, PackSummary, Scan, low_nodes};
 use crate::erasure_coding::custody::{Custody, PackBatch, RegionView, load_packs};
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::pack_usage::{self, Inspection};
+use crate::erasure_coding::scan_state::{ScanEpoch, Scanner};
 use crate::erasure_coding::{IDLE_THROTTLE, hints};
 
 /// Interval between scans while a node is low on space.
@@ -246,7 +247,7 @@ impl CompactionWorker {
     }
 
     /// Visits the packs on the agenda. Returns whether a pack has changed.
-    async fn scan(&mut self, activity: &Activity) -> Result<bool, RequestError> {
+    async fn scan(&mut self, epoch: ScanEpoch, activity: &Activity) -> Result<bool, RequestError> {
         let region = Arc::clone(&self.compactor.region);
         let reports = region.recent_reports().await;
         let mut scan = Scan {
@@ -257,7 +258,7 @@ impl CompactionWorker {
             has_worked: false,
             retired: BTreeSet::new(),
         };
-        let view = RegionView::new(&region, &reports, &scan.layout);
+        let view = RegionView::new(Custody::of(&region), &reports, &scan.layout);
         let custody = view.custody.clone();
         self.error = None;
         Box::pin(self.follow_up()).await;
@@ -288,6 +289,12 @@ impl CompactionWorker {
             }
         }
         self.agenda.finish_run().publish(&region);
+        let progress = if self.agenda.has_deferred() {
+            ScanProgress::Partial
+        } else {
+            ScanProgress::Complete
+        };
+        region.stats.scans.finish(Scanner::Compactor, epoch, progress);
         self.report_completeness();
         self.flush(&mut scan).await;
         self.error.take().map_or(Ok(scan.has_worked), Err)
@@ -296,15 +303,15 @@ impl CompactionWorker {
 
 impl Worker for CompactionWorker {
     async fn notified(&mut self) {
-        self.compactor.region.stats.repair_needed.notified().await;
+        self.compactor.region.stats.scan_needed(Scanner::Compactor).await;
     }
 
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        if !self.compactor.region.should_scan_catalog() {
+        let Some(epoch) = self.compactor.region.start_catalog_scan(Scanner::Compactor) else {
             return Ok(Next::Scheduled);
-        }
+        };
         let started = Instant::now();
-        let has_worked = Box::pin(self.scan(activity)).await.map_err(external)?;
+        let has_worked = Box::pin(self.scan(epoch, activity)).await.map_err(external)?;
         let interval = self.compactor.region.options.pack_interval;
         let (interval, throttle) = if self.low_nodes.is_empty() {
             (interval, IDLE_THROTTLE)

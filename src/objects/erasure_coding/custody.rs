@@ -95,7 +95,7 @@ pub(super) struct RegionView {
 
 impl RegionView {
     pub(super) fn new(
-        region: &PackRegion,
+        custody: Custody,
         reports: &[(NodeId, Option<StorageReport>)],
         layout: &RegionLayout,
     ) -> Self {
@@ -109,7 +109,7 @@ impl RegionView {
             (*node, view)
         });
         Self {
-            custody: Custody::of(region),
+            custody,
             nodes: nodes.collect(),
             // The cluster may have been finalized since `layout` was created. The recount that
             // converts 2+1 stripes must wait for a layout that allows the conversion.

@@ -16,6 +16,7 @@ use atoll_core::model::objects::{ChunkId, PackId, Tier};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_storage::ChangeSet;
+use tokio::time::Instant;
 
 use crate::erasure_coding::custody::Custody;
 use crate::erasure_coding::reader::PackReader;
@@ -86,6 +87,7 @@ pub(super) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
     supervisor.spawn_worker(Spec::new("hints"), schedule, move || HintRouter {
         reader: Arc::clone(&reader),
         custody: Custody::of(&reader.region),
+        last_loss: None,
         outboxes: BTreeMap::new(),
         unrouted: Vec::new(),
         has_overflowed: false,
@@ -95,6 +97,8 @@ pub(super) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
 struct HintRouter {
     reader: Arc<PackReader>,
     custody: Custody,
+    /// The time of this node's latest loss, as of the last run.
+    last_loss: Option<Instant>,
     /// The hints that each node has yet to acknowledge.
     outboxes: BTreeMap<NodeId, PackHints>,
     /// The chunks that have left the persistent queue, and whose packs have yet to be located.
@@ -243,6 +247,11 @@ impl Worker for HintRouter {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let region = Arc::clone(&self.reader.region);
         let custody = Custody::of(&region);
+        let last_loss = region.conditions.losses.poll_local();
+        if custody != self.custody || last_loss != self.last_loss {
+            region.stats.scans.invalidate();
+        }
+        self.last_loss = last_loss;
         if custody != self.custody {
             // Earlier hints may have reached a node that was not the custodian.
             self.custody = custody;

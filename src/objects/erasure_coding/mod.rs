@@ -17,6 +17,7 @@
 //!   list. `orphans` adopts, quarantines or deletes that data.
 //! - `catalog_repair` handles corrupt and missing entries of the catalog.
 //! - `catalog_sharder` divides the catalog among the nodes, and `catalog_share` keeps a node's part.
+//! - `reports` collects the totals of the nodes, and `scan_state` tracks whether they are current.
 //! - `scrubber` verifies stored data at the pace that `scrub_cursor` sets.
 //!
 //! Each pack has a *custodian*, the node that compacts and repairs it. Nodes can briefly disagree
@@ -53,6 +54,7 @@ pub(crate) mod reader;
 pub(crate) mod region;
 mod repairer;
 pub(crate) mod reports;
+mod scan_state;
 pub(crate) mod scrub_cursor;
 mod scrubber;
 mod shard_io;

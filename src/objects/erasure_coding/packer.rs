@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_core::model::objects::{
-    ChunkId, DiskState, Pack, PackId, Reclaimable, ShardState, Tier, TierUsage,
+    ChunkId, DiskState, Pack, PackId, Reclaimable, ScanProgress, ShardState, Tier, TierUsage,
 };
 use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::{RequestError, limits};
@@ -20,6 +20,7 @@ use crate::erasure_coding::catalog_share::is_buffer_full;
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::next_scan;
 use crate::erasure_coding::region::{PackRegion, unavailable};
+use crate::erasure_coding::scan_state::Scanner;
 use crate::erasure_coding::writer::{PackQueue, PackWriter, Queued};
 
 /// Size below which a batch waits for more chunks. A tiny pack wastes most of its disk blocks.
@@ -379,11 +380,18 @@ impl Packer {
         let mut tally = region.stats.tally.lock();
         tally.replicated = total.usage;
         tally.unpacked_bytes = total.pending_bytes;
+        drop(tally);
+        let scans = &region.stats.scans;
+        scans.finish(Scanner::Packer, scans.epoch(), ScanProgress::Complete);
         scan.error.map_or(Ok(scan.has_packed || scan.has_released), Err)
     }
 }
 
 impl Worker for Packer {
+    async fn notified(&mut self) {
+        self.region.stats.scans.requested(Scanner::Packer).await;
+    }
+
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let started = Instant::now();
         let has_worked = Box::pin(self.scan(activity)).await.map_err(external)?;

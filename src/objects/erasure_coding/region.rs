@@ -39,6 +39,7 @@ use crate::erasure_coding::custody::Custody;
 use crate::erasure_coding::hints::HintQueues;
 use crate::erasure_coding::layout::Outages;
 use crate::erasure_coding::reports::ReportCache;
+use crate::erasure_coding::scan_state::{ScanState, Scanner};
 use crate::erasure_coding::survey::{self, SurveyConsistency};
 use crate::erasure_coding::sweep_state::{Sweep, SweepState};
 
@@ -93,6 +94,7 @@ impl Default for CommitTimes {
 #[derive(Default)]
 pub struct StorageStats {
     pub tally: Mutex<StorageTally>,
+    pub scans: ScanState,
     pub sweeps: SweepState,
     /// Number of rows of the pack catalog on this node.
     pub catalog_rows: Mutex<u64>,
@@ -107,6 +109,15 @@ pub struct StorageStats {
 }
 
 impl StorageStats {
+    /// Waits until a repair or the storage status needs a scan of the catalog.
+    pub(super) async fn scan_needed(&self, scanner: Scanner) {
+        tokio::select! {
+            biased;
+            () = self.scans.requested(scanner) => {}
+            () = self.repair_needed.notified() => {}
+        }
+    }
+
     /// Returns this node's share of the engine's reclaimable space.
     pub fn reclaimable(&self) -> Reclaimable {
         inject_bug!(HideReclaimableSpace, return Reclaimable::default());
@@ -331,6 +342,9 @@ impl PackRegion {
             }
             PackRequest::CountPacks(slots, after) => {
                 calls::CountPacks::respond(&catalog_totals::count_page(self, slots, after).await)
+            }
+            PackRequest::RefreshReport => {
+                calls::RefreshStorageReport::respond(&Ok(self.refresh_local_report().await))
             }
             PackRequest::Report => calls::GetStorageReport::respond(&Ok(self.report())),
         }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::{
-    Pack, PackChange, PackId, PackState, Shard, ShardHealth, ShardId, ShardState, Stripe,
+    Pack, PackChange, PackId, PackState, ScanProgress, Shard, ShardHealth, ShardId, ShardState, Stripe,
 };
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
@@ -17,11 +17,12 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::Instant;
 
 use crate::erasure_coding::agenda::{Agenda, Pace, Step, Summary, Visit};
-use crate::erasure_coding::custody::{PackBatch, RegionView};
+use crate::erasure_coding::custody::{Custody, PackBatch, RegionView};
 use crate::erasure_coding::hints;
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::reader::PackReader;
 use crate::erasure_coding::region::{PackRegion, RetirementCause};
+use crate::erasure_coding::scan_state::Scanner;
 
 /// Maximum number of scans per pack interval while repairs make progress.
 const BUSY_SCANS_PER_INTERVAL: u32 = 10;
@@ -222,7 +223,7 @@ impl Repairer {
         let region = Arc::clone(&self.region);
         let reports = region.recent_reports().await;
         let layout = region.layout(&reports);
-        let view = RegionView::new(&region, &reports, &layout);
+        let view = RegionView::new(Custody::of(&region), &reports, &layout);
         let custody = view.custody.clone();
         Box::pin(self.plan(view, &layout)).await?;
         let mut findings = Findings::default();
@@ -376,16 +377,20 @@ impl Repairer {
 
 impl Worker for Repairer {
     async fn notified(&mut self) {
-        self.region.stats.repair_needed.notified().await;
+        self.region.stats.scan_needed(Scanner::Repairer).await;
     }
 
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let region = Arc::clone(&self.region);
         let started = Instant::now();
-        if !region.should_scan_catalog() {
+        let Some(epoch) = region.start_catalog_scan(Scanner::Repairer) else {
             return Ok(Next::Scheduled);
-        }
+        };
         let queue = Box::pin(self.scan()).await.map_err(external)?;
+        region
+            .stats
+            .scans
+            .finish(Scanner::Repairer, epoch, ScanProgress::Complete);
         let scan_pause = SCAN_THROTTLE.delay(started);
         let total = queue.len() as u64;
         let this = &*self;

@@ -2,16 +2,23 @@
 //! writing or repairing a pack does not query every node (decision 0152).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{broadcast, calls};
 use atoll_core::model::cluster::poll_spacing;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::{DiskState, StorageReport};
+use atoll_core::model::objects::{DiskState, ScanProgress, StorageReport};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::erasure_coding::region::PackRegion;
+use crate::erasure_coding::scan_state::{SCAN_WAIT, ScanEpoch, Scanner};
+
+/// Time for a response after a node has stopped waiting for its scans.
+const RESPONSE_TIME: Duration = Duration::from_secs(1);
 
 /// The latest report of each reachable node, with the time of its arrival.
 #[derive(Default)]
@@ -48,6 +55,45 @@ impl PackRegion {
     /// Returns the report of each member of the region, or `None` for a node that does not respond.
     pub async fn reports(&self) -> Vec<(NodeId, Option<StorageReport>)> {
         self.reports_within(Duration::ZERO).await
+    }
+
+    /// Makes the reachable nodes run the scans that their reports are missing, and waits briefly
+    /// for the scans. Omits the nodes of Atoll 1.0.
+    pub async fn refresh_reports(&self) -> BTreeMap<NodeId, ScanProgress> {
+        let calls = broadcast(self.upgraded_nodes(), |node| async move {
+            let call = Box::pin(self.call(node, calls::RefreshStorageReport));
+            match timeout(SCAN_WAIT + RESPONSE_TIME, call).await {
+                Ok(Ok(progress)) => progress,
+                _ => ScanProgress::Pending,
+            }
+        });
+        calls.all().await.into_iter().collect()
+    }
+
+    /// Serves [`calls::RefreshStorageReport`] for this engine and its placements.
+    pub(super) async fn refresh_local_report(&self) -> ScanProgress {
+        let mut engines = vec![Arc::clone(&self.stats)];
+        for (_, placement) in self.stats.placements.running() {
+            engines.push(placement);
+        }
+        let refreshes: Vec<_> = engines.iter().map(|stats| stats.scans.refresh()).collect();
+        let results = join_all(refreshes).await;
+        results.into_iter().fold(ScanProgress::Complete, Ord::min)
+    }
+
+    /// Returns the epoch for a scan of the catalog, or `None` if this node has no packs to scan.
+    pub(super) fn start_catalog_scan(&self, scanner: Scanner) -> Option<ScanEpoch> {
+        let scans = &self.stats.scans;
+        let epoch = scans.epoch();
+        // The catalog also appears empty until it has arrived.
+        let is_known = self.groups.has_replica(SYSTEM_PARTITION) || !self.is_member();
+        if self.should_scan_catalog() {
+            return Some(epoch);
+        }
+        if is_known {
+            scans.finish(scanner, epoch, ScanProgress::Complete);
+        }
+        None
     }
 
     /// Like [`Self::reports`], but the reports of a large region can be a few seconds old.

@@ -13,4 +13,5 @@ pub(crate) mod packs;
 mod restart;
 mod search;
 mod shares;
+mod storage_status;
 mod uploads;

@@ -24,7 +24,9 @@ export function storagePage({ region = state.topology.region }) {
     const storage = await get("cluster/storage", { target: region });
     // A node of release 1.0.0 has no such endpoint.
     const survey = await get("cluster/durability", { target: region }).catch(() => null);
+    const isScanning = storage.nodes.some(({ scan }) => scan && scan !== "complete");
     return [
+      isScanning && notice("warn", "These figures are incomplete until all scans have finished."),
       storage.lost_packs > 0 &&
         notice(
           "bad",

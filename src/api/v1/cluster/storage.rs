@@ -1,10 +1,10 @@
 //! The endpoint for the region's object storage: tiers, stripes and disks.
 
 use atoll_client::admin::storage::{
-    Disk, DiskCondition, NodeDisks, RegionStorage, StorageTier, StripeCount, TierBytes,
+    Disk, DiskCondition, NodeDisks, RegionStorage, ScanStage, StorageTier, StripeCount, TierBytes,
 };
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::{QuarantineAction, StorageReport, StorageTally, Tier};
+use atoll_core::model::objects::{QuarantineAction, ScanProgress, StorageReport, StorageTally, Tier};
 
 use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
@@ -24,7 +24,10 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
 )
 .responses(200, "The storage", json::<RegionStorage>())];
 
-fn describe_disks(node: NodeId, report: Option<StorageReport>) -> NodeDisks {
+fn describe_disks(node: NodeId, report: Option<StorageReport>, scan: Option<&ScanProgress>) -> NodeDisks {
+    let scan = scan
+        .filter(|_| report.is_some())
+        .map(|scan| ScanStage::from(scan.to_string().as_str()));
     let disks = report.map(|report| {
         let disks = report.disks.into_iter().map(|disk| Disk {
             path: disk.path,
@@ -37,11 +40,12 @@ fn describe_disks(node: NodeId, report: Option<StorageReport>) -> NodeDisks {
         disks.collect()
     });
     let node = node.to_string();
-    NodeDisks { node, disks }
+    NodeDisks { node, disks, scan }
 }
 
 async fn get(api: &ClusterApi) -> HttpResult {
     let region = &api.pack_region;
+    let scans = region.refresh_reports().await;
     let (reports, reclaimable, quarantine) = tokio::join!(
         region.reports(),
         region.reclaimable(),
@@ -86,7 +90,7 @@ async fn get(api: &ClusterApi) -> HttpResult {
         quarantine: quarantine::describe(quarantine),
         nodes: reports
             .into_iter()
-            .map(|(node, report)| describe_disks(node, report))
+            .map(|(node, report)| describe_disks(node, report, scans.get(&node)))
             .collect(),
     }))
 }

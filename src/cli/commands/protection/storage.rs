@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use atoll_client::admin::storage::{DiskCondition, RegionStorage, TierBytes};
+use atoll_client::admin::storage::{DiskCondition, RegionStorage, ScanStage, TierBytes};
 use atoll_storage::{AdoptionMode, permit_adoption};
 use clap::Subcommand;
 use indicatif::HumanBytes;
@@ -18,7 +18,7 @@ use crate::text;
 pub(crate) enum StorageCommand {
     /// Show a region's space usage by tier, the redundancy of its stripes, and its disks
     #[command(
-        after_help = "Shows the region of the --endpoint node, as of its latest background scans. The exit code is 0 if all nodes, disks and stripes are healthy and the cold store is available."
+        after_help = "Shows the region of the --endpoint node, as of its latest background scans. The exit code is 0 if every node has finished a scan, all nodes, disks and stripes are healthy and the cold store is available."
     )]
     Status,
     /// Make this cluster the owner of the region's cold store
@@ -87,6 +87,12 @@ async fn status(context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (json, storage) = context.connection.client()?.storage().await?;
     let problems = problems(&storage);
     let mut sections = vec![summary(&storage), tiers(&storage.tiers), disks(&storage)];
+    sections.extend(nodes_at(&storage, &ScanStage::Partial).map(|nodes| {
+        format!(
+            "The sizes are incomplete until all packs have been counted on {}.",
+            text::escape(&nodes)
+        )
+    }));
     sections.extend((!problems.is_empty()).then(|| text::escape_lines(&problems.join("\n")).into_owned()));
     context.show(&json, &sections.join("\n\n"))?;
     Ok(CommandOutcome::from(problems.is_empty()))
@@ -187,8 +193,24 @@ fn disks(storage: &RegionStorage) -> String {
     text::columns(["node", "disk", "class", "state", "free", "size"], rows, "")
 }
 
+/// Lists the nodes whose scans are at `stage`, if there are any.
+fn nodes_at(storage: &RegionStorage, stage: &ScanStage) -> Option<String> {
+    let nodes = storage
+        .nodes
+        .iter()
+        .filter(|node| node.scan.as_ref() == Some(stage));
+    let names: Vec<&str> = nodes.map(|node| node.node.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
 fn problems(storage: &RegionStorage) -> Vec<String> {
     let mut problems = Vec::new();
+    problems.extend(nodes_at(storage, &ScanStage::Pending).map(|nodes| {
+        format!(
+            "These figures are incomplete until a scan has finished on {nodes}. Repeat the command \
+             later. If this persists, see `atoll worker list`."
+        )
+    }));
     for node in &storage.nodes {
         problems.extend(
             node.disks

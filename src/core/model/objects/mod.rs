@@ -57,6 +57,6 @@ pub use storage_class::{
     CLASS_HEADER, COLD_AFTER_DAYS, Demand, ObjectStorage, RESTORE_HEADER, StorageClass, Tier,
 };
 pub use storage_report::{
-    DiskReport, DiskState, Reclaimable, StorageReport, StorageTally, TierUsage, is_low_on_space,
+    DiskReport, DiskState, Reclaimable, ScanProgress, StorageReport, StorageTally, TierUsage, is_low_on_space,
 };
 pub use striping::{Coding, Scheme, ShardCandidate, ShardHealth, StripeLayout, weighted_score};

@@ -184,6 +184,17 @@ impl StorageTally {
     }
 }
 
+/// The extent to which a node's scans have produced its [`StorageTally`], in ascending order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "snake_case")]
+pub enum ScanProgress {
+    /// A scan has not finished since the node started, detected a loss or took over other packs.
+    Pending,
+    /// The health of the packs is known, but the sizes omit some packs (decision 0154).
+    Partial,
+    Complete,
+}
+
 /// A node's disks and tallies. The global engine's report includes the tallies of placements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageReport {

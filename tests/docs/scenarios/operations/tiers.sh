@@ -48,8 +48,7 @@ atoll object get photos/report.pdf - | cmp - report.pdf
 # Remove the store. The restart empties the cache.
 echo 'drain = true' >>regions.toml
 atoll config reload
-is_drained() { atoll storage status | tr -s ' \n' ' ' | grep -E 'warm [1-9].* cold 0 B 0 B'; }
-eventually is_drained
+eventually prints '^cold +0 B +0 B' atoll storage status
 cp without-cold.toml regions.toml
 atoll config reload
 stop_minio

@@ -86,6 +86,11 @@ pub struct NodeDisks {
     pub node: String,
     /// The disks, or null if the node is unreachable.
     pub disks: Option<Vec<Disk>>,
+    /// `complete`, `partial` if the sizes omit some of the node's packs, or `pending` if none of
+    /// the node's numbers is reliable yet. Null if the node is unreachable or runs version 1.0.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub scan: Option<ScanStage>,
 }
 
 /// A disk for object data.
@@ -127,6 +132,15 @@ open_enum! {
         Drained = "drained",
         ReadOnly = "read_only",
         Failed = "failed",
+    }
+}
+
+open_enum! {
+    /// The progress of the background scans that produce a node's share of the numbers.
+    pub enum ScanStage {
+        Pending = "pending",
+        Partial = "partial",
+        Complete = "complete",
     }
 }
 

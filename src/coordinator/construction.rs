@@ -99,7 +99,7 @@ impl Coordinator {
         let read_index = raft.as_ref().map(|raft| Arc::clone(&raft.reads));
         let leader_writes = raft.as_ref().map(|raft| Arc::clone(&raft.writes));
 
-        let admitter = component!(Admitter: node.{clock, groups, admissions, health});
+        let admitter = component!(Admitter: node.{identity, clock, cluster, groups, admissions, health});
         let regions = component!(ClusterRegions: node.{identity, peers});
         let tokens = Arc::new(TokenCodec::new(node.identity.cluster));
         let forwarded_writes = Arc::default();

@@ -97,7 +97,7 @@ fn admit(api: &NativeApi, proxied: &ProxiedRequest) -> Result<(Arc<EngineApi>, P
         return Err(RelayOutcome::NotServing);
     }
     let usage = api.security.access.usage(proxied.principal);
-    let admission = match engine.admitter().admit(0, usage.as_ref()) {
+    let admission = match engine.admitter().admit_client(0, usage.as_ref()) {
         Ok(admission) => admission,
         Err(RequestError::Overloaded(_)) => return Err(RelayOutcome::Overloaded),
         Err(_) => return Err(RelayOutcome::NotServing),

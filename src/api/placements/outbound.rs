@@ -105,7 +105,7 @@ impl<'a> Exchange<'a> {
         parts: &Parts,
         body: &mut RequestBody,
     ) -> Result<Self, Problem> {
-        let admission = api.data.admitter.admit(0, caller.usage.as_ref())?;
+        let admission = api.data.admitter.admit_client(0, caller.usage.as_ref())?;
         let acquire = |queue: Queue| admission.try_acquire(queue).ok_or_else(|| queue.exhausted());
         let queues = vec![
             acquire(Queue::ProxiedRequests)?,

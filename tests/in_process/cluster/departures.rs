@@ -12,7 +12,7 @@ use atoll_replication::partition::{CommitOrigin, PartitionMessage};
 use serde_json::Value;
 
 use crate::harness::objects::content;
-use crate::harness::{ClusterBuilder, ClusterNode, Disk, TestCluster, check, until, wait_until};
+use crate::harness::{ClusterBuilder, ClusterNode, Disk, TestCluster, check, s3_client, until, wait_until};
 
 const STRONG: (&str, &str) = ("atoll-consistency", "strong");
 const EU: &str = "/v1/cluster/regions/eu";
@@ -351,9 +351,32 @@ async fn assert_rejects_late_commit(node: &ClusterNode, replica: ReplicaId) {
     assert_eq!(node.partition_view(partition).vector.get(&replica), seq - 1);
 }
 
+/// Asserts that a node of a removed region serves neither records nor cached settings.
+async fn assert_rejects_clients(node: &ClusterNode) {
+    for path in [register("a").as_str(), "/v1/data/shop", "/v1/data"] {
+        let response = node.get("eventual", path).await;
+        response.problem_containing(503, "unavailable", "atoll region readmit");
+    }
+    let mut served = Vec::new();
+    for target in [
+        "GET /",
+        "HEAD /photos",
+        "GET /photos",
+        "GET /photos?versioning",
+        "GET /photos?policy",
+    ] {
+        if s3_client::send(node, target, &[], "").await.status != 503 {
+            served.push(target);
+        }
+    }
+    assert!(served.is_empty(), "{served:?}");
+}
+
 async fn evict_and_readmit(eu_nodes: usize, us_nodes: usize) {
     let mut cluster = start(eu_nodes, us_nodes).await;
     let eu = cluster.node("eu-1");
+    cluster.node("ap-1").s3("PUT /photos", &[], "").await.expect(200);
+    cluster.converge().await;
     // Only `ap` receives the lock, and `us` becomes the new home.
     set_partitioned(&cluster, "us", "eu", true).await;
     assert_eq!(lock(eu, "lock").await, 204);
@@ -389,9 +412,7 @@ async fn evict_and_readmit(eu_nodes: usize, us_nodes: usize) {
     start_nodes(&mut cluster, &names).await;
     let eu = cluster.node("eu-1");
     wait_for_state(eu, "eu", "removed").await;
-    eu.get("eventual", &register("a"))
-        .await
-        .problem_containing(503, "unavailable", "atoll region readmit");
+    assert_rejects_clients(eu).await;
     let status = eu.request_ok("GET /v1/cluster/status", "").await.json();
     assert!(status["reasons"].to_string().contains("was removed"), "{status}");
     let writes = unshipped(eu).await;

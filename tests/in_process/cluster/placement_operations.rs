@@ -83,6 +83,9 @@ async fn removal_waits_for_the_placement_and_the_replacement_joins_it() {
         .request("GET /v1/cluster/nodes", &[], "")
         .await
         .expect(503);
+    // The node no longer receives changes to access keys, although the placement still needs it.
+    let placed = cluster[2].get("eventual", KEY).await;
+    placed.problem_containing(503, "unavailable", "was removed from its region");
     assert_eq!(nodes(&cluster[0]).await["nodes"][2]["state"], "leaving");
     for node in &cluster.nodes()[..2] {
         let view = nodes(node).await;

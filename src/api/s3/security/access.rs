@@ -416,7 +416,7 @@ impl Call {
         Ok(self
             .api
             .admitter
-            .admit(parsing::head_bytes(&self.head) + form_bytes, usage)?)
+            .admit_client(parsing::head_bytes(&self.head) + form_bytes, usage)?)
     }
 
     /// Attributes the connection to the client. Fails with 503 if the connection limit is exceeded.

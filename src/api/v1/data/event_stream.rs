@@ -227,7 +227,9 @@ impl EventStream {
     }
 
     async fn read(&mut self) -> Result<Bytes, Problem> {
-        let admission = self.admitter.admit(0, self.subscriber.caller.usage.as_ref())?;
+        let admission = self
+            .admitter
+            .admit_client(0, self.subscriber.caller.usage.as_ref())?;
         let _permit = admission.acquire(Queue::Scans).await;
         let events = self.feed.read().await?;
         let grant = self.subscriber.authorize_feed()?;

@@ -76,7 +76,7 @@ const CACHE_REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache, no-tra
 /// Handles a data request. The request holds its admission control permit while it is received and
 /// executed, and while the response is sent.
 pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut RequestBody) -> HttpResult {
-    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let admission = api.admitter.admit_client(0, http.caller.usage.as_ref())?;
     let mut response = match http.endpoint.handler {
         Handler::Namespaces(_, handle) | Handler::Feeds(_, handle) => {
             let (body, _scratch) = read_body(http, body, &admission).await?;

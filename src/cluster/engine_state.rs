@@ -280,6 +280,7 @@ impl EngineState {
             pending_placements,
             rejects_access_keys: Box::new(move || keys.rejects_stale_keys()),
             resync_progress: Arc::default(),
+            readiness_delay: Mutex::default(),
             log_retention_bytes: parts.replication.log_retention_bytes,
         });
         Self {

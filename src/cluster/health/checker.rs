@@ -19,6 +19,7 @@ use crate::health::conditions::Conditions;
 use crate::health::durability::{DatedSurvey, DurabilityCache, DurabilityReport};
 use crate::health::monitor::{DISK_FULL_REASON, DISK_STALLED_REASON, HealthMonitor, HealthReport};
 use crate::health::overview::{Leaderless, RegionOverview, join_node_names, overview};
+use crate::health::readiness::{Initialization, ReadinessDelay};
 use crate::health::scrub::ScrubState;
 use crate::health::status::StatusReporter;
 use crate::state::link::QUARANTINE;
@@ -56,6 +57,7 @@ pub struct HealthChecker {
     /// Returns whether the node has exceeded `auth.max_iam_age_ms`.
     pub(crate) rejects_access_keys: Box<dyn Fn() -> bool + Send + Sync>,
     pub resync_progress: Arc<Mutex<ResyncProgress>>,
+    pub(crate) readiness_delay: Mutex<ReadinessDelay>,
     /// Limit on the total size of the partition logs.
     pub log_retention_bytes: u64,
 }
@@ -80,6 +82,8 @@ impl HealthChecker {
             self.gather(now)
         });
         self.groups.set_disk_stalled(report.commit.is_stalled());
+        let initialization = Initialization::of(self);
+        self.readiness_delay.lock().observe(initialization, now);
         report
     }
 

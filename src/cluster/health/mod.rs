@@ -15,6 +15,7 @@ mod losses;
 mod monitor;
 pub mod overview;
 pub mod problems;
+mod readiness;
 mod scrub;
 pub(crate) mod status;
 

@@ -275,8 +275,9 @@ impl StatusReporter {
         let is_fenced = self.peers.list().is_fenced(&self.identity.region);
         let is_serving = !is_leaving && !is_stopping && !is_fenced && exclusion.is_none();
         reasons.extend(exclusion);
+        let is_initializing = self.checker.readiness_delay.lock().is_active();
         HealthView {
-            ready: is_serving,
+            ready: is_serving && !is_initializing,
             region_serves: is_serving && region.state.accepts_traffic(),
             is_leaving: is_leaving || is_stopping,
             state: region.state,

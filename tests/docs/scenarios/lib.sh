@@ -136,12 +136,13 @@ wait_until_ready() {
   for node in "$@"; do eventually curl -fsSk "$(endpoint_of "$node")/health/ready"; done
 }
 
-# Starts every node in regions.toml, and waits until a load balancer would use all of them.
+# Starts every node in regions.toml, and waits until all are ready.
 start_cluster() {
   local nodes node
   nodes=$(sed -n '/^\[\[region.node\]\]/ { n; s/^id = "\(.*\)"/\1/p }' regions.toml)
   for node in $nodes; do start_node "$node"; done
-  for node in $nodes; do eventually curl -fsSk "$(endpoint_of "$node")/health/region"; done
+  # shellcheck disable=SC2086 # node IDs have no spaces
+  wait_until_ready $nodes
 }
 
 # The trace records the commands that ran, for comparison with the commands in running text.

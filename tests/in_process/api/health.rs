@@ -1,14 +1,17 @@
 //! Tests of the health probe and metrics endpoints.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::model::health::HealthThresholds;
 use atoll_node::NodeHooks;
 use atoll_node::test_kit::{hooks, ports_on};
+use atoll_storage::{ExpectedIdentity, check_or_create};
 use serde_json::json;
 
 use crate::harness::api_client::{REGIONS, TestServer};
+use crate::harness::{TestCluster, until};
 
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 
@@ -41,6 +44,49 @@ async fn probes_report_state_and_reasons() {
     assert!(response.body.is_empty());
     let response = server.call("GET /health/live").await.expect(200);
     assert_eq!(response.json()["state"], "live");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_node_is_ready_once_its_partitions_are_initialized() {
+    let mut cluster = TestCluster::builder().region("eu", 1).region("us", 1).prepare();
+    cluster.start_new_nodes(&["eu-1"]).await;
+    let probe = cluster[0]
+        .request("GET /health/ready", &[], "")
+        .await
+        .expect(503)
+        .json();
+    assert!(probe["reasons"].to_string().contains("resync"), "{probe}");
+    cluster.start_new_nodes(&["us-1"]).await;
+    for node in cluster.nodes() {
+        until(async || node.request("GET /health/ready", &[], "").await.status == 200).await;
+        assert!(!node.coordinator().executor.replicas.is_resyncing());
+        node.request_ok(PUT, "v").await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_region_delays_readiness_only_briefly() {
+    let builder = TestCluster::builder().region("eu", 1).region("us", 1);
+    let config = builder.config();
+    // A store that already has an identity needs the initial resync.
+    let builder = builder.ports(move |name, ports| {
+        let expected = ExpectedIdentity {
+            cluster: config.cluster,
+            region: config.regions()[0].id,
+            node: name.parse().unwrap(),
+            partitions: config.partitions,
+            now: ports.clock.now(),
+        };
+        check_or_create(ports.store.as_ref(), Path::new("memory"), &expected).unwrap();
+        ports
+    });
+    let node = builder.start_isolated().await;
+    for (seconds, status) in [(0, 503), (8, 503), (8, 200)] {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        node.request("GET /health/ready", &[], "").await.expect(status);
+        node.request("GET /health/region", &[], "").await.expect(503);
+    }
 }
 
 #[tokio::test(start_paused = true)]

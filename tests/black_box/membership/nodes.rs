@@ -148,6 +148,14 @@ pub(crate) async fn run_until_success(node: &Region, arguments: &[&str]) {
     .await;
 }
 
+/// Runs `atoll node add` once, without waiting for the new node to start.
+pub(crate) async fn add_node(member: &Region, node: &Region) {
+    let url = member.url();
+    let name = node.node();
+    let adding = move || atoll(&["node", "add", &name, "--endpoint", &url]);
+    tokio::task::spawn_blocking(adding).await.unwrap().expect(0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_empty_disk_rejoins_after_remove_and_add() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
@@ -172,7 +180,7 @@ async fn node_with_empty_disk_rejoins_after_remove_and_add() {
             .expect(1)
             .expect_stderr(&["whose disk was lost", "`atoll node remove us-east-3` first"]);
         run_until_success(&nodes[1], &["node", "remove", "us-east-3"]).await;
-        run_until_success(&nodes[0], &["node", "add", "us-east-3"]).await;
+        add_node(&nodes[0], &nodes[2]).await;
     };
     tokio::join!(nodes[2].start(), changing);
     assert_eq!(nodes[2].get("greeting").await.unwrap(), b"hello again");
@@ -263,10 +271,8 @@ async fn region_grows_and_shrinks_online() {
         let reloaded = tokio::task::block_in_place(|| atoll(&["config", "reload", "--endpoint", &url]));
         assert!(reloaded.expect(0).stdout.contains("active since"));
     }
-    for (number, node) in [(2, &us[1]), (3, &us[2])] {
-        let name = format!("us-east-{number}");
-        let adding = ["node", "add", &name];
-        tokio::join!(node.start(), run_until_success(&us[0], &adding));
+    for node in [&us[1], &us[2]] {
+        tokio::join!(add_node(&us[0], node), node.start());
     }
     let listed = tokio::task::block_in_place(|| atoll(&["node", "list", "--endpoint", &url])).expect(0);
     assert_eq!(listed.stdout.matches("active").count(), 3, "{}", listed.stdout);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::harness::{Cluster, Region, atoll, check, wait_until};
-use crate::membership::nodes::{run_until_success, wait_until_writable};
+use crate::membership::nodes::{add_node, wait_until_writable};
 
 const PARTITIONS: usize = 16;
 const REPLICATION_FACTOR: usize = 3;
@@ -87,10 +87,7 @@ async fn nodes_with_subset_of_partitions_serve_all_keys() {
         let url = node.url();
         tokio::task::block_in_place(|| atoll(&["config", "reload", "--endpoint", &url])).expect(0);
     }
-    tokio::join!(
-        fifth.start(),
-        run_until_success(&nodes[0], &["node", "add", "us-east-5"])
-    );
+    tokio::join!(fifth.start(), add_node(&nodes[0], fifth));
     let counts_after = wait_for_placement(nodes).await;
     println!("held by four nodes: {counts_before:?}, by five: {counts_after:?}");
     assert!(counts_after[..4].iter().sum::<usize>() < counts_before.iter().sum::<usize>());

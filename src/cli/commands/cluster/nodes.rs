@@ -1,18 +1,25 @@
 //! `atoll node`: lists the nodes in the endpoint's region and changes its membership online.
 
+use std::time::Duration;
+
 use atoll_client::admin::durability::{DataKind, DataRedundancy, RedundancyState};
 use atoll_client::admin::nodes::{NodeAction, Nodes, RegionGroup, RegionNode, RegionNodeState};
 use atoll_core::model::ids::NodeId;
 use clap::{Args, Subcommand};
 use comfy_table::Cell;
+use tokio::time::Instant;
 
-use crate::client::Client;
+use crate::client::{Client, ClientError};
 use crate::client_command::Context;
 use crate::commands::cluster::recover::{self, RecoverArgs};
 use crate::commands::protection::durability::{self, CheckArgs};
 use crate::error::{CliError, CommandOutcome, note};
 use crate::progress::{PollPace, Poller};
 use crate::text;
+
+/// Time for which `node add` waits for a node that is starting. Covers opening the store and the
+/// longest delay between connection attempts.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
@@ -23,7 +30,7 @@ pub(crate) enum NodeCommand {
     Check(CheckArgs),
     /// Add a node listed in regions.toml to the region, or reactivate a drained node
     #[command(
-        after_help = "The node must be running and listed in every node's regions.toml. The command waits until the node has its partitions, chunks and shards. The exit code is 1 if object data is at risk or unreadable afterward.
+        after_help = "The node must be listed in every node's regions.toml. The command waits up to a minute for the node to start, and then until it has its partitions, chunks and shards. The exit code is 1 if object data is at risk or unreadable afterward.
 Example: add a second node to a single-node region
   atoll node add us-east-2 --endpoint http://127.0.0.1:8101"
     )]
@@ -152,13 +159,35 @@ async fn apply(
     is_done: impl Fn(Option<&RegionNode>) -> bool,
 ) -> Result<Vec<DataRedundancy>, CliError> {
     let added = matches!(action, NodeAction::Add).then_some(change.node.as_str());
-    durability::with_spinner(client.change_node(change.node.as_str(), action)).await?;
+    match added {
+        Some(name) => add_when_started(client, name).await?,
+        None => durability::with_spinner(client.change_node(change.node.as_str(), action)).await?,
+    }
     if change.no_wait {
         note("the data moves in the background: run `atoll node check` before you stop any node");
         return Ok(Vec::new());
     }
     wait(client, change, is_done).await?;
     Ok(durability::wait_until_rebuilt(client, added).await?.data)
+}
+
+/// Commits the addition of a node. Repeats the idempotent request while the node is unreachable or
+/// the region is busy with an election or another change.
+async fn add_when_started(client: &Client, name: &str) -> Result<(), ClientError> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    let mut poller = Poller::new(PollPace::Slow);
+    loop {
+        match client.change_node(name, NodeAction::Add).await {
+            Err(error) if error.code() == Some("unavailable") && Instant::now() < deadline => {
+                let seconds = START_TIMEOUT.as_secs();
+                let message = format!("retrying for up to {seconds} s: {}", error.reason());
+                poller
+                    .report_and_pause(text::escape_lines(&message).into_owned())
+                    .await;
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Waits until a membership change has completed for the node and for all partitions. Prints

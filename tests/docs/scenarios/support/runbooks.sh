@@ -51,6 +51,5 @@ lose_node() {
 # add_node NODE MEMBER: starts a node with an empty data directory, and adds it through the member.
 add_node() {
   start_node "$1"
-  eventually grep 'atoll node add' "$1.log"
   on "$2" atoll node add "$1"
 }

@@ -193,7 +193,8 @@ impl RecoverySurveyor {
         if self.rejoin(group, rejoin).await {
             tracing::warn!(
                 region = %self.consensus.region, %group,
-                "starting a new incarnation: no responding voter can be elected with the longest Raft log"
+                "starting a new incarnation: no responding voter can be elected with the longest Raft log; \
+                 if a disk was restored, acknowledged writes may be missing: start all nodes of the region"
             );
         }
     }

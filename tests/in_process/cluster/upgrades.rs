@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_core::model::cluster::{FeatureLevel, LevelState};
 use atoll_node::NodePorts;
@@ -148,6 +149,20 @@ async fn finalization_is_rejected_while_a_node_is_outdated_or_unreachable() {
         409
     );
     assert!(mixed.is_at(OLD));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finalization_waits_for_a_node_that_is_reconnecting() {
+    let mixed = MixedCluster::upgraded().await;
+    let eu = mixed.cluster.node("eu-1");
+    eu.set_partitioned("us", true).await;
+    let reconnect = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        eu.set_partitioned("us", false).await;
+    };
+    let (response, ()) = tokio::join!(eu.request(FINALIZE, &[], ""), reconnect);
+    response.expect(200);
+    until(async || mixed.is_at(NEW)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,7 +10,7 @@ import signal
 import time
 
 from cases.all_features import EAST, SOUTH, WEST, AllFeatures
-from harness import MIB, case, check, note
+from harness import MIB, case, check, cli, note
 from cases.soak_load import RETRY_SECONDS
 from cases.soak_usage import PLATEAU_SECONDS_MIN, Usage, disk_usage, process_usage
 from cases.storage import destroy, shard_files
@@ -152,7 +152,7 @@ class Soak(AllFeatures):
         self.replaced.add(node)
         self.admin("node", "remove", node.name, done="is not a member")
         self.cluster.start_node(node)
-        self.admin("node", "add", node.name)
+        cli(self.first, "node", "add", node.name)
 
     def add_region(self):
         (node,) = self.cluster.nodes_of(list(ADDED)[self.faults["add_region"]])

@@ -28,6 +28,7 @@ use crate::backup::copying::LogCopy;
 use crate::backup::delegation::Delegates;
 use crate::backup::error::BackupError;
 use crate::backup::image::END;
+use crate::backup::location;
 use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
 use crate::backup::repair::{start_verification, verify_interval_min};
 use crate::backup::service::BackupService;
@@ -69,21 +70,28 @@ pub(super) struct Archiver {
 }
 
 impl Archiver {
-    /// Opens the target, and reads its manifest unless it is empty. Rejects a foreign backup.
+    /// Opens the target, and reads its manifest unless it is empty. Rejects a foreign backup, and an
+    /// empty target that should have the backup.
     pub(super) async fn inspect(
         backups: &BackupService,
         config: &BackupConfig,
     ) -> Result<(Target, Option<Manifest>), BackupError> {
         let log = &backups.log;
         let location = &config.target.location;
-        if let BackupLocation::Directory(path) = location {
-            tokio::fs::create_dir_all(path)
-                .await
-                .map_err(|error| BackupError::access("create", location, &error))?;
-        }
-        let target = Target::open(&backups.io, &config.target).await?;
-        let manifest = match Manifest::load(&target).await {
-            Err(BackupError::NoBackup(_)) => return Ok((target, None)),
+        let loading = async {
+            let target = Target::open(&backups.io, &config.target).await?;
+            Manifest::load(&target).await.map(|manifest| (target, manifest))
+        };
+        let (target, manifest) = match loading.await {
+            Err(BackupError::NoBackup(_)) => {
+                Box::pin(location::check_unused(backups, config)).await?;
+                if let BackupLocation::Directory(path) = location {
+                    tokio::fs::create_dir_all(path)
+                        .await
+                        .map_err(|error| BackupError::access("create", location, &error))?;
+                }
+                return Ok((Target::open(&backups.io, &config.target).await?, None));
+            }
             loaded => loaded?,
         };
         let Header {
@@ -199,6 +207,7 @@ impl Archiver {
             position: log.frontier().await?.position,
             ..Cursor::default()
         };
+        Box::pin(location::clear(backups, config.name)).await?;
         // This write also ensures that the system partition has a replica ID.
         backups
             .iam
@@ -380,6 +389,7 @@ impl Archiver {
             let id = ConsumerId::Backup(self.config.name);
             let cursor = self.writer.header().cursor.clone();
             self.backups.iam.store_consumer(id, cursor, started_at).await?;
+            Box::pin(location::record(&self.backups, &self.config)).await?;
         }
         self.backups
             .publish(self.config.name, Some(&self.writer.manifest));

@@ -3,7 +3,7 @@
 use atoll_cluster::rpc::FetchRowsError;
 use atoll_core::format::codec::DecodeError;
 use atoll_core::model::RequestError;
-use atoll_core::model::ids::NodeId;
+use atoll_core::model::ids::{BackupName, NodeId};
 use atoll_runtime::env::blocking::BlockingTaskError;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::StoreError;
@@ -13,6 +13,11 @@ use atoll_storage::partition::{ReadError, SourceError};
 pub enum BackupError {
     #[error("there is no backup at {0}: check the target, and that it is mounted on this machine")]
     NoBackup(String),
+    #[error(
+        "backup {name} is no longer at {location}, so nothing is being archived: mount or recover the target, or, \
+         if its files are permanently lost, start a new backup with `atoll consumer delete backup/{name}`"
+    )]
+    Vanished { name: BackupName, location: String },
     #[error("the backup file {0} is missing: recover it from a copy, or use another backup or restore point")]
     Missing(String),
     #[error(
@@ -71,6 +76,15 @@ impl BackupError {
             self,
             Self::Missing(_) | Self::Corrupt { .. } | Self::NoData { .. }
         )
+    }
+
+    /// Returns whether the target cannot be used, as opposed to a node or the cluster.
+    pub(super) fn is_target_failure(&self) -> bool {
+        self.is_corruption()
+            || matches!(
+                self,
+                Self::Access { .. } | Self::Vanished { .. } | Self::WrongKey { .. }
+            )
     }
 
     /// Returns whether the operation should be repeated without an operator's intervention.

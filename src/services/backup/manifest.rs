@@ -479,15 +479,7 @@ impl ManifestWriter {
         let is_unchanged = match decode(root)?.or(decode(copy)?) {
             Some((stored, ..)) => stored.revision == self.manifest.header.revision,
             // The manifest in memory replaces a lost one, unless the target has been emptied.
-            None => {
-                self.is_new
-                    || !self
-                        .target
-                        .list(batch::DIRECTORY)
-                        .await?
-                        .iter()
-                        .all(|name| self.unfinished.iter().any(|id| id.to_string() == *name))
-            }
+            None => self.is_new || self.has_committed_batch().await?,
         };
         if !is_unchanged || !self.is_owner().await? {
             return Err(BackupError::Superseded(self.target.location.to_string()));
@@ -497,6 +489,14 @@ impl ManifestWriter {
         } else {
             Err(RequestError::NotLeader { leader: None }.into())
         }
+    }
+
+    /// Returns whether the target has any batch of an earlier commit. New batches and pages can also
+    /// be written to an empty mount point.
+    async fn has_committed_batch(&self) -> Result<bool, BackupError> {
+        let stored = BTreeSet::from_iter(self.target.list(batch::DIRECTORY).await?);
+        let mut ids = self.manifest.batches.iter().map(|batch| batch.id);
+        Ok(ids.any(|id| !self.unfinished.contains(&id) && stored.contains(&id.to_string())))
     }
 
     /// Makes the next commit rewrite the pages if a page or its copy is missing or corrupt.

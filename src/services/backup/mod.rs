@@ -5,7 +5,7 @@
 //! - `io` is the port for secrets, S3 clients, temporary databases and blocking work.
 //! - `target` accesses a directory or an S3 bucket, and `replace` adds conditional writes.
 //! - `claim` proves from the `sites` that this cluster owns a target, also for `owned_cold`.
-//!   `clone_detector` extends that protection to sinks.
+//!   `clone_detector` extends that protection to sinks. `location` detects a vanished backup.
 //! - `envelope` compresses, encrypts and checksums each blob.
 //! - `batch` groups blobs into immutable directories, each sealed by a Merkle root.
 //! - `manifest` lists the batches. Replacing its root file is the only commit point.
@@ -43,6 +43,7 @@ mod image;
 mod io;
 mod jobs;
 mod live_requests;
+mod location;
 mod lost_objects;
 #[doc(hidden)]
 pub mod manifest;

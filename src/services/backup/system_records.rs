@@ -25,6 +25,7 @@ use crate::access::kms_keys::identity;
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, Image, ScratchSpace};
 use crate::backup::live_requests::RETRY_TIME;
+use crate::backup::location::LOCATIONS;
 use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
 use crate::backup::restore::Restore;
@@ -35,7 +36,7 @@ use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
 
 /// Prefixes of the `_iam` records that only describe the operation of the original cluster.
-const OPERATIONAL_PREFIXES: [&str; 14] = [
+const OPERATIONAL_PREFIXES: [&str; 15] = [
     ARCHIVE_REQUEST.prefix(),
     AUDIT_HEADS.prefix(),
     "backup-job:",
@@ -45,6 +46,7 @@ const OPERATIONAL_PREFIXES: [&str; 14] = [
     DNS_DRAINS.prefix(),
     "feed-",
     "import:",
+    LOCATIONS.prefix(),
     DEPENDENCIES.prefix(),
     "restore",
     SINK_ID_CUTOVER.prefix(),

@@ -82,6 +82,8 @@ enum Step {
 /// An operation on the backup whose failure is reported to health.
 #[derive(Clone, Copy, strum::Display)]
 enum Duty {
+    #[strum(to_string = "found at its target")]
+    Find,
     #[strum(to_string = "written")]
     Write,
     #[strum(to_string = "verified")]
@@ -140,8 +142,8 @@ impl LeaderWorker for ArchiveWorker {
             Err(_) => Instant::now() + self.config.interval.min(RETRY_DELAY_MAX),
         };
         self.set_failures(match &result {
-            // The claim reports a conflict.
-            Ok(_) | Err(BackupError::NotOwner(_)) => 0,
+            // These errors have their own conditions.
+            Ok(_) | Err(BackupError::NotOwner(_) | BackupError::Vanished { .. }) => 0,
             Err(_) => self.failures.saturating_add(1),
         });
         if now >= self.list_at && result.is_ok() {
@@ -155,7 +157,11 @@ impl LeaderWorker for ArchiveWorker {
             result = result.and(self.step(Step::Prune { repack: false }, progress).await);
         }
         activity.set_retry_pending(result.is_err());
-        result.map(|_| Next::Scheduled).map_err(external)
+        match result {
+            Ok(_) => Ok(Next::Scheduled),
+            Err(error) if error.is_target_failure() => Err(error.into()),
+            Err(error) => Err(external(error)),
+        }
     }
 }
 
@@ -230,6 +236,7 @@ impl ArchiveWorker {
     fn close(&mut self) {
         self.archiver = None;
         self.archive_at = Instant::now();
+        self.clear_failure(Duty::Find);
         self.clear_failure(Duty::Write);
         self.clear_failure(Duty::Verify);
         self.clear_failure(Duty::Prune);
@@ -248,14 +255,22 @@ impl ArchiveWorker {
         self.report(Duty::Write, failures >= FAILURES_REPORTED);
     }
 
-    /// Reports to health whether the backup cannot be written, verified or pruned.
+    /// Reports to health whether the backup cannot be found, written, verified or pruned.
     fn report(&self, action: Duty, is_failing: bool) {
         let name = self.config.name;
         let condition = is_failing.then(|| Condition {
             subject: Subject::Backups,
             severity: Severity::AtRisk,
             summary: format!("backup {name} cannot be {action}"),
-            remedy: "Fix the cause that `atoll worker list --errors` shows.".to_owned(),
+            remedy: match action {
+                Duty::Find => format!(
+                    "Mount or recover the target. If its files are permanently lost, start a new backup \
+                     with `atoll consumer delete backup/{name}`."
+                ),
+                Duty::Write | Duty::Verify | Duty::Prune => {
+                    "Fix the cause that `atoll worker list --errors` shows.".to_owned()
+                }
+            },
         });
         self.backups
             .conditions
@@ -274,8 +289,15 @@ impl ArchiveWorker {
     async fn step(&mut self, step: Step, progress: &JobProgressTracker) -> Result<u64, BackupError> {
         let mut archiver = match self.archiver.take() {
             Some(archiver) if archiver.writer.is_owner().await? => archiver,
-            _ => Box::pin(Archiver::open(&self.backups, &self.config, &self.claim)).await?,
+            _ => {
+                let opened = Box::pin(Archiver::open(&self.backups, &self.config, &self.claim)).await;
+                if matches!(opened, Err(BackupError::Vanished { .. })) {
+                    self.report(Duty::Find, true);
+                }
+                opened?
+            }
         };
+        self.clear_failure(Duty::Find);
         let size_before = archiver.writer.manifest.size_bytes();
         let result = Box::pin(self.execute(&mut archiver, step, progress)).await;
         if matches!(step, Step::Prune { .. }) {

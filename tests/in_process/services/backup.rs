@@ -16,6 +16,7 @@ use crate::harness::{ClusterNode, TestCluster, check, until, wait_until, write_a
 
 pub(crate) const WRITER: &str = "region = 'us'\ninterval_ms = 3600000";
 pub(crate) const READER: &str = "read_only = true";
+const VANISHED: &str = "backup main is no longer at";
 const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
 const SETTINGS: [(&str, &str); 3] = [
     ("carts", r#"{"conflict_policy": "siblings", "quota_records": 1}"#),
@@ -395,7 +396,7 @@ async fn dropped_namespace_is_restored_without_its_erased_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_target_gets_a_new_backup() {
+async fn deleted_target_gets_a_new_backup_only_on_request() {
     let target = tempdir().unwrap();
     let cluster = TestCluster::builder()
         .region("us", 1)
@@ -406,13 +407,95 @@ async fn deleted_target_gets_a_new_backup() {
     run(node, "create").await;
     until(async || fs::remove_dir_all(target.path()).is_ok()).await;
     put(node, "k", "good").await;
-    until(async || finish(node, "create").await["state"] == "succeeded").await;
+    until(async || {
+        finish(node, "create").await["message"]
+            .to_string()
+            .contains(VANISHED)
+    })
+    .await;
+    let claim = node
+        .api("POST /v1/cluster/backups/main/claim?force=true", &[], "")
+        .await;
+    claim.problem_containing(409, "conflict", "atoll consumer delete backup/main");
+    assert!(!target.path().exists());
+    node.write("DELETE /v1/cluster/consumers/backup%2Fmain", "").await;
+    run(node, "create").await;
     run(node, "verify").await;
     run(node, "restore?namespace=photos&into=copy").await;
     assert_eq!(
         node.s3("GET /copy/k", &[], "").await.body,
         content("good", 200_000)
     );
+    cluster.stop().await;
+}
+
+/// Waits until the writer's health and its worker show `problem`, or both show none.
+async fn wait_for_problem(node: &ClusterNode, problem: Option<&str>) {
+    wait_until("health and the worker agree", async || {
+        let status = node
+            .api("GET /v1/cluster/status", &[], "")
+            .await
+            .expect(200)
+            .json()
+            .to_string();
+        let failing = node.handles().workers.failing();
+        let is_failing = failing
+            .iter()
+            .any(|worker| worker.path.starts_with("backup/archive"));
+        let is_reported = status.contains(problem.unwrap_or("backup main cannot"));
+        check(
+            is_failing == problem.is_some() && is_reported == problem.is_some(),
+            status,
+        )
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_fails_while_its_mount_is_missing_and_then_continues() {
+    let target = tempdir().unwrap();
+    let volume = tempdir().unwrap();
+    let unmounted = volume.path().join("backup");
+    let mut cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, "region = 'us'\ninterval_ms = 500"))
+        .start_with_bucket()
+        .await;
+    put(&cluster[0], "k", "first").await;
+    run(&cluster[0], "create").await;
+    let at = restore_point(&cluster[0]).await;
+    put(&cluster[0], "k", "second").await;
+    run(&cluster[0], "create").await;
+    cluster.stop_node("us-1").await;
+    fs::rename(target.path(), &unmounted).unwrap();
+    fs::create_dir(target.path()).unwrap();
+    cluster.start_nodes(&["us-1"]).await;
+    let node = &cluster[0];
+    wait_for_problem(node, Some("backup main cannot be found")).await;
+    assert_fails(node, "create", VANISHED).await;
+
+    // The rename fails unless the mount point is still empty.
+    fs::rename(&unmounted, target.path()).unwrap();
+    wait_for_problem(node, None).await;
+    run(node, &format!("restore?namespace=photos&at={at}")).await;
+    assert!(has_object(node, "k", "first").await);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_fails_while_its_target_cannot_be_written() {
+    let target = tempdir().unwrap();
+    // Permissions would not stop a test that runs as root.
+    let obstacle = target.path().join("manifest.reserve");
+    fs::write(&obstacle, "").unwrap();
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, "region = 'us'\ninterval_ms = 500"))
+        .start()
+        .await;
+    wait_for_problem(&cluster[0], Some("backup main cannot be written")).await;
+    fs::remove_file(obstacle).unwrap();
+    wait_for_problem(&cluster[0], None).await;
     cluster.stop().await;
 }
 

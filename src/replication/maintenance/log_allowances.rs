@@ -22,7 +22,8 @@ use crate::maintenance::redaction::{Readers, RedactionSelection, Redactor};
 
 /// The smallest allowance, which keeps feeds usable under a tiny quota.
 const ALLOWANCE_BYTES_MIN: u64 = 1 << 20;
-/// Number of tenants whose allowances always fit into `consumer_retention_bytes`.
+/// Ratio of `consumer_retention_bytes` to the largest allowance. The feeds of all tenants together
+/// leave one such share free.
 const SHARES: u64 = 4;
 /// Ratio of `consumer_retention_bytes` to the allowance of a system namespace.
 const SYSTEM_SHARES: u64 = 16;
@@ -72,7 +73,18 @@ struct Account {
     spans: VecDeque<Span>,
 }
 
+impl AccountId {
+    /// Returns whether the account shrinks if many tenants use their allowances.
+    fn is_elastic(&self) -> bool {
+        self.purpose == Purpose::Feeds && !self.owner.is_system()
+    }
+}
+
 impl Account {
+    fn bytes(&self) -> u64 {
+        self.spans.iter().map(|span| span.bytes).sum()
+    }
+
     fn charge(&mut self, mut span: Span, allowance: u64) {
         let latest = self
             .spans
@@ -196,9 +208,20 @@ impl LogAllowances {
                 .partitions
                 .read(span.partition, |view| view.first_index < span.entries.end)
         };
+        let mut demands = Vec::new();
         for (id, account) in &mut self.accounts {
             account.spans.retain(is_logged);
-            for span in account.take_excess(allowance(&self.namespaces, holds, id)) {
+            if id.is_elastic() {
+                demands.push(account.bytes().min(allowance(&self.namespaces, holds, id)));
+            }
+        }
+        let share = fair_share(demands, filling_bytes(holds)).max(ALLOWANCE_BYTES_MIN);
+        for (id, account) in &mut self.accounts {
+            let mut limit = allowance(&self.namespaces, holds, id);
+            if id.is_elastic() {
+                limit = limit.min(share);
+            }
+            for span in account.take_excess(limit) {
                 let queued = self
                     .excess
                     .iter_mut()
@@ -267,8 +290,26 @@ fn logged_sizes(commit: &Commit) -> Vec<usize> {
 
 /// Returns whether a sink's backlog may soon expire the cursors of all tenants.
 fn is_filling_up(holds: &Holds) -> bool {
+    holds.log_bytes() > filling_bytes(holds)
+}
+
+/// Returns the size above which the logs are close to their limit.
+fn filling_bytes(holds: &Holds) -> u64 {
     let limit = holds.retained_bytes_max();
-    holds.log_bytes() > limit - limit / SHARES
+    limit - limit / SHARES
+}
+
+/// Returns the highest cap at which all `demands` fit into `budget` (max-min fairness).
+fn fair_share(mut demands: Vec<u64>, mut budget: u64) -> u64 {
+    demands.sort_unstable();
+    for (index, demand) in demands.iter().enumerate() {
+        let share = budget / (demands.len() - index) as u64;
+        if *demand > share {
+            return share;
+        }
+        budget -= demand;
+    }
+    u64::MAX
 }
 
 /// Returns the size of the changes that a node retains in an account.

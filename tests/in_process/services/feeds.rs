@@ -203,6 +203,27 @@ async fn named_consumer_retains_the_log_up_to_the_limit() {
     response.problem_containing(410, "cursor_expired", "snapshot");
 }
 
+#[tokio::test(start_paused = true)]
+async fn many_busy_tenants_do_not_expire_the_cursor_of_a_quiet_tenant() {
+    let options = "[replication]\nconsumer_retention_bytes = 8388608";
+    let node = TestCluster::single_node().tables(options).start_isolated().await;
+    let changes = "GET /v1/data/quiet%2Fshop/changes?follow=false";
+    let start = node.api(&format!("{changes}&from=now"), &[], "").await;
+    let checkpoint = parse_events(&start.expect(200).body).pop().unwrap();
+    node.write("PUT /v1/data/quiet%2Fshop/registers/order", "v").await;
+    // Each tenant exceeds the largest allowance, and five such allowances exceed the limit.
+    for round in 0..25 {
+        for tenant in 0..5 {
+            let target = format!("PUT /v1/data/busy-{tenant}%2Fshop/registers/{round}");
+            node.write(&target, &"x".repeat(100_000)).await;
+        }
+        sleep(Duration::from_secs(5)).await;
+    }
+    let resume = format!("{changes}&cursor={}", checkpoint["cursor"].as_str().unwrap());
+    let events = parse_events(&node.api(&resume, &[], "").await.expect(200).body);
+    assert!(events.iter().any(|event| event["key"] == "order"), "{events:?}");
+}
+
 /// Returns two regions that have the member `a` in the set `k`, and are partitioned.
 async fn partitioned_with_set() -> TestCluster {
     let builder = TestCluster::builder().region("eu", 1).region("us", 1);

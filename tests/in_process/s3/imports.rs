@@ -148,6 +148,24 @@ async fn emptied_source_deletes_no_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_conditional_write_deletes_no_copy() {
+    let (cluster, source) = imported(true).await;
+    let node = &cluster[0];
+    source.0.lock().clear();
+    for (request, condition, status) in [
+        ("PUT /photos/a", ("if-match", "\"2\""), 404),
+        ("PUT /photos/b", ("if-match", "*"), 404),
+        ("PUT /photos/c", ("if-none-match", "*"), 200),
+    ] {
+        s3_client::send(node, request, &[condition], "\x07")
+            .await
+            .expect(status);
+    }
+    assert_eq!(detach(node).await, [2, 2, 7, 2]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_source_replaces_no_copy() {
     let (cluster, source) = imported(false).await;
     source.0.lock().extend([("a", 1), ("b", 1), ("c", 3)]);
@@ -184,8 +202,14 @@ async fn new_import_copies_deleted_objects_only_on_request() {
     detach(node).await;
     node.s3("DELETE /photos/a", &[], "").await.expect(204);
     let request = json!({"source": settings()}).to_string();
-    let rejected = node.api(&format!("PUT {PATH}"), &[], &request).await;
-    rejected.problem_containing(409, "conflict", "--reimport");
+    for query in ["", "&dry_run=true"] {
+        let rejected = node.api(&format!("PUT {PATH}{query}"), &[], &request).await;
+        rejected.problem_containing(409, "conflict", "--reimport");
+    }
+    let request = json!({"source": settings(), "reimport": true}).to_string();
+    node.api(&format!("PUT {PATH}&dry_run=true"), &[], &request)
+        .await
+        .expect(204);
     node.s3("GET /photos/a", &[], "").await.expect(404);
     run(node, json!({"source": settings(), "reimport": true}), "succeeded").await;
     node.s3("GET /photos/a", &[], "").await.expect(200);

@@ -186,7 +186,9 @@ def operator_mistakes(sandbox, minio, node):
     same(list(json.loads(atoll(node, "import", "finish", "busy", "--json"))["warnings"]), ["forgotten"])
 
     old.delete_object(Bucket="busy", Key="kept")
-    mentions(start(node, minio.url, "busy", "--settings", "keep", status=1), "--reimport")
+    old.put_bucket_tagging(Bucket="busy", Tagging={"TagSet": [{"Key": "from", "Value": "old"}]})
+    mentions(start(node, minio.url, "busy", "--settings", "copy", status=1), "--reimport")
+    same(outcome(new.get_bucket_tagging, Bucket="busy"), 404)
     mentions(start(node, minio.url, "busy", "--prune", "--reimport", "--settings", "keep", status=1), "without --prune")
     same(read(new, "busy", "kept"), b"")
 

@@ -30,17 +30,26 @@ pub(in crate::s3) fn is_loop_probe(settings: &Bucket, prefix: &str) -> bool {
         .is_some_and(|id| id == settings.id.to_string())
 }
 
+/// A request to start a run that has passed its checks.
+struct ValidStart {
+    settings: Arc<Bucket>,
+    source: ImportSource,
+    sealed_source: String,
+    /// Whether the first page of the source has version IDs.
+    is_versioned: bool,
+}
+
 /// The operator's commands for the imports of one engine.
 #[derive(Clone)]
 pub(crate) struct ImportAdmin(pub(crate) Arc<S3Api>);
 
 impl ImportAdmin {
-    /// Starts a run. Returns once every region reads through to the source.
-    pub(crate) async fn start(
-        &self,
-        bucket: &Namespace,
-        request: StartImport,
-    ) -> Result<Import, RequestError> {
+    /// Checks a request without changing anything. The bucket does not need versioning yet.
+    pub(crate) async fn check(&self, bucket: &Namespace, request: &StartImport) -> Result<(), RequestError> {
+        self.validate(bucket, request).await.map(drop)
+    }
+
+    async fn validate(&self, bucket: &Namespace, request: &StartImport) -> Result<ValidStart, RequestError> {
         let api = &self.0;
         if !api.barriers.is_enabled(api.settings.write_timeout).await {
             let detail =
@@ -63,8 +72,7 @@ impl ImportAdmin {
                  does not have: start without --prune, which reports their number"
             )));
         }
-        let is_repeat = request.source.is_none();
-        let source = match (request.source, &previous) {
+        let source = match (request.source.clone(), &previous) {
             (Some(source), Some(previous)) if source.bucket != previous.source_bucket => {
                 return Err(RequestError::Conflict(format!(
                     "{bucket} already has an import from the bucket {}: run `atoll import finish` first",
@@ -77,8 +85,38 @@ impl ImportAdmin {
             (None, None) => return Err(no_import(bucket)),
         };
         let sealed_source = seal_source(api, bucket, &source)?;
-        self.check_source(bucket, &settings, &source).await?;
+        let is_versioned = self.check_source(bucket, &settings, &source).await?;
+        Ok(ValidStart {
+            settings,
+            source,
+            sealed_source,
+            is_versioned,
+        })
+    }
+
+    /// Starts a run. Returns once every region reads through to the source.
+    pub(crate) async fn start(
+        &self,
+        bucket: &Namespace,
+        request: StartImport,
+    ) -> Result<Import, RequestError> {
+        let api = &self.0;
+        let ValidStart {
+            settings,
+            source,
+            sealed_source,
+            is_versioned,
+        } = self.validate(bucket, &request).await?;
+        if is_versioned && settings.versioning == Versioning::Off {
+            return Err(cannot_import(
+                bucket,
+                &source,
+                "the source is versioned: enable versioning on the destination first",
+            ));
+        }
+        let is_repeat = request.source.is_none();
         let now = api.clock.now();
+        let previous = settings.import();
         let previous = previous.as_ref();
         let keeps_pruning =
             previous.is_some_and(|previous| previous.prunes && previous.endpoint == source.endpoint);
@@ -129,21 +167,17 @@ impl ImportAdmin {
         Ok(names)
     }
 
+    /// Checks that this node can list the source, and returns whether the source has version IDs.
     async fn check_source(
         &self,
         bucket: &Namespace,
         settings: &Bucket,
         source: &ImportSource,
-    ) -> Result<(), RequestError> {
+    ) -> Result<bool, RequestError> {
         // An invalid endpoint can contain a password, so this error does not repeat it.
         let client =
             (self.0.imports.connector)(source).map_err(|error| RequestError::Invalid(error.to_string()))?;
-        let rejection = |cause: &str| {
-            RequestError::Invalid(format!(
-                "cannot import the bucket {} at {} into {bucket}: {cause}",
-                source.bucket, source.endpoint
-            ))
-        };
+        let rejection = |cause: &str| cannot_import(bucket, source, cause);
         let mut listing = SourceListing {
             prefix: String::new(),
             delimiter: String::new(),
@@ -154,16 +188,9 @@ impl ImportAdmin {
             .list(&listing)
             .await
             .map_err(|error| rejection(&error.to_string()))?;
-        if settings.versioning == Versioning::Off
-            && page.versions.iter().any(|version| version.id != NULL_VERSION)
-        {
-            return Err(rejection(
-                "the source is versioned: enable versioning on the destination first",
-            ));
-        }
         listing.prefix = format!("{LOOP_PROBE}{}", settings.id);
         match client.list(&listing).await {
-            Ok(_) => Ok(()),
+            Ok(_) => Ok(page.versions.iter().any(|version| version.id != NULL_VERSION)),
             Err(SourceError::Rejected(_)) => Err(rejection(
                 "both are the same bucket: use an address that leads to the source",
             )),
@@ -265,6 +292,13 @@ impl ImportAdmin {
             omitted_buckets: Vec::new(),
         })
     }
+}
+
+fn cannot_import(bucket: &Namespace, source: &ImportSource, cause: &str) -> RequestError {
+    RequestError::Invalid(format!(
+        "cannot import the bucket {} at {} into {bucket}: {cause}",
+        source.bucket, source.endpoint
+    ))
 }
 
 fn no_import(bucket: &Namespace) -> RequestError {

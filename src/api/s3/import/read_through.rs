@@ -26,12 +26,13 @@ use tokio::time::timeout;
 use crate::s3::import::admin::progress_of;
 use crate::s3::import::copy::{VersionCopy, prune};
 use crate::s3::import::download::{Download, Verifier, describe, part_sizes};
-use crate::s3::import::history::{Entry, Presence};
+use crate::s3::import::history::{Entry, History, Presence};
 use crate::s3::import::importer::{ImportError, Importer};
 use crate::s3::import::listing::merged_page;
 use crate::s3::import::scan::history_of;
 use crate::s3::import::source::{IMPORT_HEADER, SourceAttributes, SourceError, SourceVersion};
-use crate::s3::request::call::{Call, OpenBucket};
+use crate::s3::protocol::errors::S3Result;
+use crate::s3::request::call::{Call, OpenBucket, no_such_key, precondition_failed};
 use crate::s3::security::guard;
 
 /// Number of attempts for an object that keeps changing.
@@ -45,6 +46,14 @@ fn copy_is_protected() -> ImportError {
         "the bucket is being imported, and its source no longer has the version that Atoll has copied, \
          so nothing was changed: check `atoll import status`, and repeat or cancel the import",
     ))
+}
+
+/// The result of comparing a write's precondition with a key that the source has deleted or rolled back.
+enum Comparison {
+    /// The partition can evaluate the precondition.
+    Deferred,
+    Absent,
+    Different,
 }
 
 /// The data of an object version.
@@ -152,7 +161,7 @@ impl ReadThrough {
             if history.is_unlisted && matches!(entry.presence, Presence::Pending(_)) {
                 tracing::warn!(bucket = %self.importer.bucket, %key, "the source does not list this object; objects with the same prefix are imported only if they are read");
                 let admission = self.importer.api.admitter.admit_unlimited()?;
-                Box::pin(self.fetch(key, id, &admission)).await?;
+                Box::pin(self.fetch(key, id, &Precondition::None, &admission)).await?;
             }
             match self.view(key, entry).await {
                 Err(ImportError::Outdated | ImportError::Source(SourceError::Changed)) => {}
@@ -238,13 +247,14 @@ impl ReadThrough {
         Ok(download)
     }
 
-    /// Copies the versions that `writes` compare or update.
+    /// Copies the versions that `writes` compare or update. Rejects a write whose precondition the
+    /// partition could only fail after a copy has been pruned.
     pub(in crate::s3) fn prepare<'a>(
         &'a self,
         key: &'a Key,
         writes: &'a [(Precondition, Operation)],
         admission: &'a Admission,
-    ) -> BoxFuture<'a, Result<(), RequestError>> {
+    ) -> BoxFuture<'a, S3Result> {
         Box::pin(async move {
             let has_locks = self.importer.settings()?.has_object_lock();
             for (condition, operation) in writes {
@@ -259,26 +269,53 @@ impl ReadThrough {
                     _ => continue,
                 };
                 if id.is_none_or(is_importable) {
-                    self.fetch(key, id, admission).await?;
+                    let fetched = self.fetch(key, id, condition, admission).await;
+                    match fetched.map_err(RequestError::from)? {
+                        Comparison::Deferred => {}
+                        Comparison::Absent => return Err(no_such_key()),
+                        Comparison::Different => return Err(precondition_failed()),
+                    }
                 }
             }
             Ok(())
         })
     }
 
-    async fn fetch(&self, key: &Key, id: Option<&SubKey>, admission: &Admission) -> Result<(), ImportError> {
+    async fn fetch(
+        &self,
+        key: &Key,
+        id: Option<&SubKey>,
+        condition: &Precondition,
+        admission: &Admission,
+    ) -> Result<Comparison, ImportError> {
         let local = self.importer.local_version(key, id).await?;
         if local.is_some_and(|local| !local.written.is_imported()) {
-            return Ok(());
+            return Ok(Comparison::Deferred);
         }
         for _ in 0..ATTEMPTS_MAX {
-            let history = history_of(&self.importer, key.as_str()).await?;
-            if !history.obsolete.is_empty() && self.has_failed_run()? {
-                return Err(copy_is_protected());
+            let mut history = history_of(&self.importer, key.as_str()).await?;
+            retain_compared_copies(&mut history, id);
+            let entry = history.find(id.map(client_version_id).as_deref());
+            if !history.obsolete.is_empty() && *condition != Precondition::None {
+                if self.has_failed_run()? {
+                    return Err(copy_is_protected());
+                }
+                let current = entry
+                    .map(|entry| &entry.summary)
+                    .filter(|summary| !summary.is_delete_marker);
+                let holds = match condition {
+                    Precondition::CurrentIs(version) => {
+                        current.is_some_and(|summary| summary.version == *version)
+                    }
+                    other => other.holds(current.map(|summary| summary.etag.as_str())),
+                };
+                if !holds {
+                    return Ok(current.map_or(Comparison::Absent, |_| Comparison::Different));
+                }
+                prune(&self.importer, &history, |_| true).await?;
             }
-            prune(&self.importer, &history, |_| true).await?;
-            let Some(entry) = history.find(id.map(client_version_id).as_deref()) else {
-                return Ok(());
+            let Some(entry) = entry else {
+                return Ok(Comparison::Deferred);
             };
             let mut counts = ImportCounts::default();
             let copy = VersionCopy {
@@ -302,7 +339,7 @@ impl ReadThrough {
                     | ImportError::Source(SourceError::Changed)
                     | ImportError::Cluster(RequestError::BucketChanged),
                 ) => {}
-                result => return result,
+                result => return result.map(|()| Comparison::Deferred),
             }
         }
         Err(ImportError::Outdated)
@@ -327,6 +364,16 @@ impl ReadThrough {
             Ok(entry.map(|entry| (entry.summary.id.clone(), entry.summary.is_delete_marker)))
         })
     }
+}
+
+/// Retains only the obsolete copies against which the partition would evaluate a precondition on
+/// version `id`. A read by an ID other than `null` returns the copy, so that copy is not obsolete.
+fn retain_compared_copies(history: &mut History, id: Option<&SubKey>) {
+    let current = history.find(None).map(|entry| entry.summary.sort_key());
+    history.obsolete.retain(|copy| match id {
+        Some(id) => id.as_str() == NULL_VERSION && copy.id == *id,
+        None => current.as_ref().is_none_or(|current| copy.sort_key() < *current),
+    });
 }
 
 /// Returns whether the source cannot have a better result for a read of version `id`.

@@ -31,9 +31,13 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Settings,
         EngineChoice::NamespaceInQuery,
     )
-    .query(&[BUCKET])
+    .query(&[
+        BUCKET,
+        Text("dry_run", "If `true`, only checks the request and the source"),
+    ])
     .request_body("the body", BODY_BYTES_MAX, json::<StartImport>())
-    .responses(202, "The import has started", json::<Import>()),
+    .responses(202, "The import has started", json::<Import>())
+    .responses(204, "The dry run has found no obstacle", BodyContentType::Empty),
     Endpoint::new(
         Get,
         "/v1/cluster/import",
@@ -88,6 +92,10 @@ fn withhold_keys(api: &ClusterApi, http: &HttpRequest<'_>, import: &mut Import) 
 async fn start(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let bucket = bucket(http)?;
     let request = parse_object::<StartImport>(http.body)?;
+    if http.query.flag("dry_run")? {
+        Box::pin(api.imports.check(&bucket, &request)).await?;
+        return Ok(responses::no_content());
+    }
     let import = Box::pin(api.imports.start(&bucket, request)).await?;
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &import))
 }

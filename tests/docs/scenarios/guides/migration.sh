@@ -39,6 +39,11 @@ echo repeated | mc pipe old/scratch/repeated
 atoll import repeat
 echo late | mc pipe old/scratch/late
 mc rm old/scratch/deleted
+
+# MinIO hides an object below another object, and a read copies it.
+echo hidden | mc pipe old/scratch/kept/hidden
+(cd minio && prints '^scratch/kept/hidden$' block 'xl.meta')
+atoll object stat scratch/kept/hidden
 block 'import finish'
 
 versions() { mc ls --versions --json "$1/photos" | jq -c '[.key, .versionId, .etag]'; }
@@ -56,9 +61,10 @@ atoll import cancel canceled
 atoll import finish --no-repeat
 
 prints photos/cat mc cat new/photos/cat
-prints '^kept late new repeated $' bash -c 'mc ls --json new/scratch | jq -j ".key + \" \""'
+prints '^kept kept/hidden late new repeated $' bash -c 'mc ls --recursive --json new/scratch | jq -j ".key + \" \""'
 prints written-to-atoll mc cat new/scratch/new
 prints late mc cat new/scratch/late
+prints hidden mc cat new/scratch/kept/hidden
 prints finished mc cat new/finished/object
 prints canceled mc cat new/canceled/object
 

@@ -101,6 +101,19 @@ impl StartArgs {
             ca: ca.transpose()?,
         })
     }
+
+    /// Returns the request that imports one bucket of `source`.
+    fn request(&self, source: &ImportSource, bucket: &str) -> StartImport {
+        StartImport {
+            source: Some(ImportSource {
+                bucket: bucket.to_owned(),
+                ..source.clone()
+            }),
+            prune: self.prune,
+            max_delete: self.max_delete,
+            reimport: self.reimport,
+        }
+    }
 }
 
 /// Prepares buckets for their imports.
@@ -122,7 +135,12 @@ impl Destination<'_> {
     }
 
     /// Creates and configures a bucket, and returns the warnings.
-    async fn prepare(&self, store: &RemoteStore, bucket: &str) -> Result<Vec<String>, CliError> {
+    async fn prepare(
+        &self,
+        store: &RemoteStore,
+        bucket: &str,
+        start: &StartImport,
+    ) -> Result<Vec<String>, CliError> {
         let is_repeat = match self.admin.import(&self.qualified(bucket)).await {
             Ok(import)
                 if self
@@ -158,6 +176,9 @@ impl Destination<'_> {
         let settings = BucketSettings::read(store, bucket).await?;
         if is_empty.is_none() {
             self.s3.create_bucket(bucket, self.location.as_deref()).await?;
+        } else {
+            // A rejected import must not replace the policy or the lifecycle rules of existing objects.
+            self.admin.check_import(&self.qualified(bucket), start).await?;
         }
         if let Some(name) = settings.kms_key() {
             self.admin
@@ -201,7 +222,7 @@ pub(super) async fn run(
     admin: &Client,
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
-    let mut source = args.source()?;
+    let source = args.source()?;
     let store = RemoteStore::new(&source)?;
     let buckets = if args.buckets.is_empty() {
         store.buckets().await?
@@ -234,11 +255,13 @@ pub(super) async fn run(
     let mut prepared = Vec::new();
     for bucket in buckets {
         let name = destination.qualified(&bucket);
-        let result = with_retries(async || Box::pin(destination.prepare(&store, &bucket)).await).await;
+        let start = args.request(&source, &bucket);
+        let result =
+            with_retries(async || Box::pin(destination.prepare(&store, &bucket, &start)).await).await;
         match result {
             Ok(warnings) => {
                 report.warn(&name, warnings);
-                prepared.push((bucket, name));
+                prepared.push((name, start));
             }
             Err(error) => report.record(&name, Err(error)),
         }
@@ -246,18 +269,17 @@ pub(super) async fn run(
     if let Some(id) = tenant_key {
         with_retries(async || Ok(global.revoke_access_key(&id).await?)).await?;
     }
-    for (bucket, name) in prepared {
-        source.bucket = bucket;
-        let start = StartImport {
-            source: Some(source.clone()),
-            prune: args.prune,
-            max_delete: args.max_delete,
-            reimport: args.reimport,
-        };
+    for (name, start) in prepared {
         report.record(&name, start_run(admin, &name, &start).await);
     }
     if report.errors.is_empty() {
         note("Atoll now serves the objects of the source, so applications can switch");
+        if store.is_minio().await.unwrap_or(false) {
+            note(
+                "MinIO omits a/b from all listings while a is also an object, so no import finds it: before \
+                 you shut down the source, follow \"Objects that MinIO hides\" in the migration guide",
+            );
+        }
     }
     report.conclude(&args.wait, admin, context).await
 }

@@ -155,6 +155,19 @@ impl NodeClient {
             .await
     }
 
+    /// Performs the checks of [`Self::start_import`] without changing anything. A versioned source
+    /// passes even if the bucket has no versioning yet.
+    pub async fn check_import(&self, bucket: &str, start: &StartImport) -> Result<(), ClientError> {
+        let request = Request::json(
+            Method::PUT,
+            import_path(bucket).query_flag("dry_run", true),
+            start,
+        );
+        self.send(request, &|| format!("start the import of {bucket}"))
+            .await?;
+        Ok(())
+    }
+
     /// Fetches the progress of a bucket's import.
     pub async fn import(&self, bucket: &str) -> Result<Import, ClientError> {
         let request = Request::get(import_path(bucket));

@@ -337,9 +337,31 @@ impl MissingObjects {
         {
             return Ok(None);
         }
-        let mut unreachable = self.find_missing(&view.version.chunks()).await?;
-        if let ObjectBytes::Manifests(manifests) = &view.version.bytes {
-            let partition = partition_of(bucket, &key, self.objects.identity.partitions);
+        let unreachable = self.locate(bucket, &key, &view.version).await?;
+        if depth == ScanDepth::Locate && unreachable.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(MissingObject {
+            bucket: bucket.clone(),
+            key,
+            version: view.id,
+            size: view.version.size,
+            is_current: *is_current,
+            is_located: unreachable.is_none(),
+            unreachable: unreachable.unwrap_or_default(),
+        }))
+    }
+
+    /// Returns `None` if all data of a version exists, and otherwise the nodes that did not respond.
+    pub async fn locate(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        version: &ObjectVersion,
+    ) -> Result<Option<BTreeSet<NodeId>>, RequestError> {
+        let mut unreachable = self.find_missing(&version.chunks()).await?;
+        if let ObjectBytes::Manifests(manifests) = &version.bytes {
+            let partition = partition_of(bucket, key, self.objects.identity.partitions);
             for manifest in manifests {
                 if unreachable.is_some() {
                     break;
@@ -353,18 +375,7 @@ impl MissingObjects {
                 unreachable = self.find_missing(&listed).await?;
             }
         }
-        if depth == ScanDepth::Locate && unreachable.is_none() {
-            return Ok(None);
-        }
-        Ok(Some(MissingObject {
-            bucket: bucket.clone(),
-            key,
-            version: view.id,
-            size: view.version.size,
-            is_current: *is_current,
-            is_located: unreachable.is_none(),
-            unreachable: unreachable.unwrap_or_default(),
-        }))
+        Ok(unreachable)
     }
 
     /// Returns `None` if each chunk is on some node or in a readable pack, and otherwise the nodes

@@ -9,7 +9,7 @@ use atoll_objects::Stored;
 use serde_json::{Value, json};
 
 use crate::harness::objects::{content, version_of};
-use crate::harness::{ClusterNode, TestCluster, check, wait_until};
+use crate::harness::{ClusterNode, TestCluster, check, s3_client, wait_until};
 
 /// Writes intact objects, an object without its chunk, and an object with only its manifest.
 async fn write_objects(node: &ClusterNode) {
@@ -79,6 +79,21 @@ async fn single_node_lists_lost_objects_in_pages() {
     write_objects(&cluster[0]).await;
     for limit in [1, 3, 1000] {
         assert_eq!(scan(&cluster[0], limit).await, expected("lost", &[]));
+    }
+    for (key, data) in [
+        ("inline", "present"),
+        ("intact", "present"),
+        ("no-chunk", "missing"),
+        ("only-manifest", "missing"),
+    ] {
+        let head = s3_client::send(
+            &cluster[0],
+            &format!("HEAD /photos/{key}"),
+            &[("atoll-data", "check")],
+            "",
+        )
+        .await;
+        assert_eq!(head.expect(200).headers["atoll-data"], data, "{key}");
     }
     let rejected = cluster[0]
         .request("GET /v1/cluster/missing-objects?after=x", &[], "")

@@ -1,13 +1,15 @@
 //! `GetObject` and `HeadObject`, which return the same headers.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Key;
 use atoll_core::model::objects::import::ImportFlag;
-use atoll_core::model::objects::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
+use atoll_core::model::objects::object::{CONTENT_TYPE_DEFAULT, DATA_HEADER, ObjectVersion};
 use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::results::ObjectView;
+use atoll_objects::MissingObjects;
 use atoll_services::admin::exposure;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use futures_util::TryStreamExt as _;
@@ -26,7 +28,7 @@ use crate::s3::protocol::checksums;
 use crate::s3::protocol::errors::{
     S3Error, S3Result, custom_error, error, invalid_argument, invalid_request,
 };
-use crate::s3::protocol::headers::{add_header, http_date, is_valid_header_name, parse_date};
+use crate::s3::protocol::headers::{add_header, header_text, http_date, is_valid_header_name, parse_date};
 use crate::s3::protocol::rewriting::EXPIRES_PARAMETER;
 use crate::s3::request::call::{Call, OpenBucket, key, precondition_failed, time};
 use crate::s3::security::guard;
@@ -351,7 +353,17 @@ pub(in crate::s3) async fn head(
     call: &Call,
     input: HeadObjectInput,
 ) -> S3Result<S3Response<HeadObjectOutput>> {
-    let object = read(call, as_get(input)).await?;
+    let mut object = read(call, as_get(input)).await?;
+    if header_text(&call.head.headers, DATA_HEADER) == Some("check") {
+        let scanner = MissingObjects::new(call.api.objects.clone(), Arc::clone(&call.api.imports.delegator));
+        let missing =
+            Box::pin(scanner.locate(&object.bucket.name, &object.key, &object.view.version)).await?;
+        add_header(
+            &mut object.headers,
+            DATA_HEADER,
+            missing.map_or("present", |_| "missing"),
+        );
+    }
     let (metadata, missing_meta) = metadata(&object.view.version);
     let output = HeadObjectOutput {
         expiration: object.expiration(),

@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use atoll_auth::sigv4;
 use atoll_core::model::objects::CLASS_HEADER;
+use atoll_core::model::objects::object::DATA_HEADER;
 use bytes::Bytes;
 use derive_more::derive::Display;
 use hyper::header::{CONTENT_TYPE, ETAG, HOST, HeaderMap, HeaderName, IF_MATCH, IF_NONE_MATCH, RANGE};
@@ -139,6 +140,12 @@ impl S3Client {
         insert_header(headers, "amz-sdk-invocation-id", Some(invocation))?;
         insert_header(headers, "amz-sdk-request", Some(&format!("attempt={number}")))?;
         Ok(s3)
+    }
+
+    /// Returns a client whose [`Self::head`] also reports in [`DATA_HEADER`] whether the data exists.
+    pub(crate) fn checking_data(mut self) -> Result<Self, ClientError> {
+        insert_header(&mut self.client.headers, DATA_HEADER, Some("check"))?;
+        Ok(self)
     }
 
     pub(crate) async fn buckets(&self) -> Result<Vec<BucketXml>, ClientError> {

@@ -59,6 +59,9 @@ const RELEASE: &str = "atoll-release";
 
 /// Content type of objects uploaded without one, as in S3.
 pub const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
+/// Header with which `HeadObject` also checks that the object's data exists. The request has the value
+/// `check`, and the response has `present` or `missing`.
+pub const DATA_HEADER: &str = "atoll-data";
 
 /// Approximate encoded size of a chunk or manifest reference in a row.
 const REFERENCE_BYTES: usize = ChunkId::BYTES + 10;

@@ -82,6 +82,8 @@ atoll region evict eu-west --yes --force
 sed -i '/^\[\[region\]\]/ { N; /eu-west/ { :next; N; /quic/! b next; d } }' regions.toml
 atoll config reload
 fails 'LOST.*2026/beach.jpg' step 'verify --endpoint'
-atoll object put video photos/2026/beach.jpg
+mkdir originals
+cp video originals/beach.jpg
+atoll object put --recursive originals photos/2026
 prints '0 lost, 0 unknown' step 'verify --endpoint'
 atoll object get photos/2026/beach.jpg - | cmp - video

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use atoll_core::model::limits::UPLOAD_PARTS_MAX;
+use atoll_core::model::objects::object::DATA_HEADER;
 use atoll_core::model::objects::{CLASS_HEADER, StorageClass};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
@@ -84,8 +85,7 @@ pub(super) async fn run(
         return transfer.run(stream::once(uploading), context).await;
     }
     if !args.recursive {
-        // A matching checksum does not show that the object's data still exists, and uploading a
-        // file again is the way to repair a lost object.
+        // Uploading a file again also repairs data whose corruption no read has found yet.
         let local = file(&args.from, args.to)?;
         let transfer = &Transfer::new(s3, args.requests.requests, TransferSize::Known);
         transfer.progress.add_expected(local.size);
@@ -158,11 +158,12 @@ impl Transfer<'_> {
     }
 
     /// Returns whether the object already has the size and checksum of the file, and the requested
-    /// storage class and content type.
+    /// storage class and content type. An object whose data is missing does not count.
     async fn is_uploaded(&self, file: &LocalFile, options: &ObjectOptions) -> Result<bool, CliError> {
         let head = self
-            .with_retries(0, async |s3, _| s3.head(&file.object).await)
+            .with_retries(0, async |s3, _| s3.checking_data()?.head(&file.object).await)
             .await?;
+        let head = head.filter(|head| head.headers.get(DATA_HEADER).is_none_or(|data| data != "missing"));
         let has_class = |head: &ObjectHead| {
             let class = head
                 .headers

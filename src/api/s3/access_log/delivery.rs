@@ -12,7 +12,7 @@ use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::objects::bucket::{Bucket, Versioning};
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::objects::{Cause, EventType, Notification};
-use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
+use atoll_core::model::records::idempotency::{Fingerprint, Idempotency};
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use atoll_core::model::security::Principal;
 use atoll_core::model::time::WallTime;
@@ -157,14 +157,7 @@ async fn deliver(api: &S3Api, batch: &AccessLogBatch) -> Result<u64, RequestErro
 /// delivery then adds neither a version nor a notification.
 fn idempotency(bucket: &Namespace, key: &Key) -> Idempotency {
     let fingerprint = Fingerprint::from_parts(&[b"access log", key.as_str().as_bytes()]);
-    Idempotency {
-        scope: IdempotencyScope {
-            namespace: bucket.clone(),
-            key: IdempotencyKey::implicit(fingerprint),
-        },
-        fingerprint,
-        pin_to: None,
-    }
+    Idempotency::implicit(bucket.clone(), fingerprint)
 }
 
 /// Returns the key of a log object that is delivered at `now`, in the format of S3.

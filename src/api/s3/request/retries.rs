@@ -15,7 +15,7 @@ use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
 use atoll_core::model::objects::import::client_version_id;
 use atoll_core::model::objects::object::parse_version_id;
-use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
+use atoll_core::model::records::idempotency::{Fingerprint, Idempotency};
 use atoll_core::model::request::{Action, Applied, Operation, Precondition, Query, Request, WriteEffect};
 use atoll_core::model::results::ObjectView;
 use axum::body::Body;
@@ -88,14 +88,7 @@ impl Invocation {
     fn idempotency(&self, bucket: &Namespace, key: &str, position: usize, step: &str) -> Idempotency {
         let step = format!("{position}/{step}");
         let fingerprint = Fingerprint::from_parts(&[&self.id.0, key.as_bytes(), step.as_bytes()]);
-        Idempotency {
-            scope: IdempotencyScope {
-                namespace: bucket.clone(),
-                key: IdempotencyKey::implicit(fingerprint),
-            },
-            fingerprint,
-            pin_to: None,
-        }
+        Idempotency::implicit(bucket.clone(), fingerprint)
     }
 
     async fn catch_up(&self, call: &Call, retry: &Retry<'_>) -> Vec<RegionId> {

@@ -122,6 +122,19 @@ pub struct Idempotency {
 }
 
 impl Idempotency {
+    /// Returns the parameters of a write that only `fingerprint` identifies.
+    #[must_use]
+    pub fn implicit(namespace: Namespace, fingerprint: Fingerprint) -> Self {
+        Self {
+            scope: IdempotencyScope {
+                namespace,
+                key: IdempotencyKey::implicit(fingerprint),
+            },
+            fingerprint,
+            pin_to: None,
+        }
+    }
+
     /// Returns whether the key is [implicit](IdempotencyKey::implicit).
     #[must_use]
     pub fn is_implicit(&self) -> bool {

@@ -22,6 +22,8 @@ UPLOADERS = 4
 SAMPLE_SECONDS = 0.5
 # Duration of the unmeasured start of a transfer, as a share of the measurement.
 WARM_UP_SHARE = 0.4
+# The default of a new cluster.
+PARTITIONS = 64
 
 LINK_SHARE_MIN = 0.7
 QUORUM_ROUND_TRIPS_MAX = 2.5
@@ -201,16 +203,20 @@ def proxy_put(deployment):
     yield from transfer.measure(lambda: transfer.streamed)
 
 
-def quorum(deployment, measure=Transfer.measure_objects, **topology):
+def quorum(deployment, measure=Transfer.measure_objects, backlog_share=0, **topology):
+    """`backlog_share` is the part of the backlog in each write's partition, which must arrive first (decision 0110)."""
     transfer, puts, additions = Transfer(deployment, **topology), [], []
     headers = {"Atoll-Consistency": "global_quorum", "Atoll-Timeout-Ms": 30000, "Content-Type": "application/json"}
 
     def write(durations, method, kind):
         timed(durations, deployment.source, HTTP_PORT, method, f"/v1/data/small/{kind}/{next(NUMBERS)}", b'{"add": 1}', headers)
 
-    yield from measure(transfer, probes=[partial(write, puts, "PUT", "registers"), partial(write, additions, "POST", "counters")])
+    probes = [partial(write, puts, "PUT", "registers"), partial(write, additions, "POST", "counters")]
+    yield from measure(transfer, probes=probes)
+    # The probes share the express lane, so their waits add up.
+    backlog_ms = len(probes) * backlog_share * transfer.options.seconds * 1000 / LINK_SHARE_MIN
     for name, durations in ("put", puts), ("increment", additions):
-        yield latency(name, durations, QUORUM_ROUND_TRIPS_MAX * deployment.link.rtt_ms)
+        yield latency(name, durations, QUORUM_ROUND_TRIPS_MAX * deployment.link.rtt_ms + backlog_ms)
 
 
 def overtake(deployment):
@@ -274,10 +280,10 @@ SCENARIOS = {
     "proxy-get": partial(read, placement="source"),
     "proxy-put": proxy_put,
     "quorum": quorum,
-    "quorum-records": partial(quorum, measure=partial(Transfer.measure_records, prefix="")),
+    "quorum-records": partial(quorum, measure=partial(Transfer.measure_records, prefix=""), backlog_share=1 / PARTITIONS),
     "quorum-one-partition": partial(quorum, measure=partial(Transfer.measure_records, prefix=ONE_PARTITION)),
     "hub-quorum": partial(quorum, has_hub=True),
-    "hub-quorum-records": partial(quorum, measure=partial(Transfer.measure_records, prefix=""), has_hub=True),
+    "hub-quorum-records": partial(quorum, measure=partial(Transfer.measure_records, prefix=""), backlog_share=1 / PARTITIONS, has_hub=True),
     "overtake": overtake,
     "tcp-reno": partial(tcp, congestion_control=b"reno"),
     "tcp-cubic": partial(tcp, congestion_control=b"cubic"),

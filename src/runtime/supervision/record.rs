@@ -41,7 +41,7 @@ pub(super) struct Record {
     local_crashes: u32,
     /// Runs that failed without an external cause since the last successful run.
     failed_runs: u32,
-    /// Whether successful runs leave `failed_runs` unchanged.
+    /// Whether successful runs leave `failed_runs` and `blocked_since` unchanged.
     pub(super) is_retry_pending: bool,
     last_error: Option<(String, Instant)>,
     last_success: Option<Instant>,
@@ -89,10 +89,10 @@ impl Record {
 
     pub(super) fn on_run_succeeded(&mut self) {
         self.runs += 1;
-        self.blocked_since = None;
         self.has_run = true;
         if !self.is_retry_pending {
             self.failed_runs = 0;
+            self.blocked_since = None;
         }
         self.last_success = Some(Instant::now());
     }

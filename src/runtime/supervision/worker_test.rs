@@ -242,6 +242,26 @@ async fn runs_between_retries_do_not_clear_errors() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn runs_between_retries_do_not_hide_a_blocked_worker() {
+    const MINUTE: u64 = 60_000;
+    async fn fail_every_other_run(events: Events, activity: Activity) -> Result<(), Failure> {
+        let run = events.push("run");
+        advance(MINUTE).await;
+        activity.set_retry_pending(run < 70);
+        match run {
+            ..70 if run % 2 == 1 => Err(external("no quorum")),
+            _ => Ok(()),
+        }
+    }
+    let root = Supervisor::root("n");
+    root.spawn_periodic(Spec::new("a"), EVERY, Events::new(), fail_every_other_run);
+    for (minutes, is_failing) in [(59, false), (7, true), (14, false)] {
+        advance(minutes * MINUTE).await;
+        assert_eq!(status(&root).failing, is_failing);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn stuck_worker_is_failing_until_it_makes_progress() {
     const MINUTE: u64 = 60_000;
     let hung: Script = |_| Ok(Next::Scheduled);

@@ -20,6 +20,14 @@ use crate::erasure_coding::scan_state::{SCAN_WAIT, ScanEpoch, Scanner};
 /// Time for a response after a node has stopped waiting for its scans.
 const RESPONSE_TIME: Duration = Duration::from_secs(1);
 
+/// The result of [`PackRegion::refreshed_reports`].
+pub struct RefreshedReports {
+    /// The report of each member of the region, or `None` for a node that does not respond.
+    pub reports: Vec<(NodeId, Option<StorageReport>)>,
+    /// The state of the scans behind each report. Omits the nodes of Atoll 1.0.
+    pub scans: BTreeMap<NodeId, ScanProgress>,
+}
+
 /// The latest report of each reachable node, with the time of its arrival.
 #[derive(Default)]
 pub(crate) struct ReportCache(Mutex<BTreeMap<NodeId, (Instant, StorageReport)>>);
@@ -57,9 +65,19 @@ impl PackRegion {
         self.reports_within(Duration::ZERO).await
     }
 
-    /// Makes the reachable nodes run the scans that their reports are missing, and waits briefly
-    /// for the scans. Omits the nodes of Atoll 1.0.
-    pub async fn refresh_reports(&self) -> BTreeMap<NodeId, ScanProgress> {
+    /// Like [`Self::reports`], but first makes the reachable nodes run the scans that their reports
+    /// are missing, and waits briefly for the scans.
+    pub async fn refreshed_reports(&self) -> RefreshedReports {
+        let mut scans = self.request_scans().await;
+        let reports = self.reports().await;
+        // A node that started during the wait reports empty totals.
+        for node in self.upgraded_nodes() {
+            scans.entry(node).or_insert(ScanProgress::Pending);
+        }
+        RefreshedReports { reports, scans }
+    }
+
+    async fn request_scans(&self) -> BTreeMap<NodeId, ScanProgress> {
         let calls = broadcast(self.upgraded_nodes(), |node| async move {
             let call = Box::pin(self.call(node, calls::RefreshStorageReport));
             match timeout(SCAN_WAIT + RESPONSE_TIME, call).await {
@@ -86,11 +104,11 @@ impl PackRegion {
         let scans = &self.stats.scans;
         let epoch = scans.epoch();
         // The catalog also appears empty until it has arrived.
-        let is_known = self.groups.has_replica(SYSTEM_PARTITION) || !self.is_member();
+        let is_catalog_known = self.groups.has_replica(SYSTEM_PARTITION) || !self.is_member();
         if self.should_scan_catalog() {
             return Some(epoch);
         }
-        if is_known {
+        if is_catalog_known {
             scans.finish(scanner, epoch, ScanProgress::Complete);
         }
         None

@@ -45,12 +45,11 @@ fn describe_disks(node: NodeId, report: Option<StorageReport>, scan: Option<&Sca
 
 async fn get(api: &ClusterApi) -> HttpResult {
     let region = &api.pack_region;
-    let scans = region.refresh_reports().await;
-    let (reports, reclaimable, quarantine) = tokio::join!(
-        region.reports(),
-        region.reclaimable(),
-        region.quarantine(QuarantineAction::Report)
-    );
+    let refreshed = region.refreshed_reports().await;
+    let reports = refreshed.reports;
+    let scans = refreshed.scans;
+    let (reclaimable, quarantine) =
+        tokio::join!(region.reclaimable(), region.quarantine(QuarantineAction::Report));
     let mut tally = StorageTally::default();
     for report in reports.iter().flat_map(|(_, report)| report) {
         tally.merge(report.tally.clone());

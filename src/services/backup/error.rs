@@ -15,9 +15,13 @@ pub enum BackupError {
     NoBackup(String),
     #[error(
         "backup {name} is no longer at {location}, so nothing is being archived: mount or recover the target, or, \
-         if its files are permanently lost, start a new backup with `atoll consumer delete backup/{name}`"
+         if its files are permanently lost, start a new backup with `{command}`"
     )]
-    Vanished { name: BackupName, location: String },
+    Vanished {
+        name: BackupName,
+        location: String,
+        command: String,
+    },
     #[error("the backup file {0} is missing: recover it from a copy, or use another backup or restore point")]
     Missing(String),
     #[error(

@@ -18,9 +18,27 @@ async fn recorded(backups: &BackupService, name: BackupName) -> Result<Option<St
     Ok(reading.await??)
 }
 
+/// Identifies the configured target. Buckets of two services can have the same name.
+fn location_of(config: &BackupConfig) -> String {
+    let location = &config.target.location;
+    match &config.target.s3_endpoint {
+        Some(endpoint) => format!("{location} on {endpoint}"),
+        None => location.to_string(),
+    }
+}
+
+/// Returns the command after which a new backup starts at a target that has lost its files.
+pub(super) fn restart_command(config: &BackupConfig) -> String {
+    let command = format!("atoll consumer delete backup/{}", config.name);
+    match &config.placement {
+        Some(placement) => format!("{command} --placement {placement}"),
+        None => command,
+    }
+}
+
 /// Records that the configured target has a manifest.
 pub(super) async fn record(backups: &BackupService, config: &BackupConfig) -> Result<(), BackupError> {
-    let location = config.target.location.to_string();
+    let location = location_of(config);
     if recorded(backups, config.name).await?.as_ref() != Some(&location) {
         backups.iam.write(LOCATIONS.put(&config.name, &location)).await?;
     }
@@ -43,10 +61,45 @@ pub(super) async fn clear(backups: &BackupService, name: BackupName) -> Result<(
 pub(super) async fn check_unused(backups: &BackupService, config: &BackupConfig) -> Result<(), BackupError> {
     backups.log.catch_up_with_system_records().await?;
     let name = config.name;
-    let location = config.target.location.to_string();
+    let location = location_of(config);
     let was_used = recorded(backups, name).await?.as_ref() == Some(&location);
     if was_used && backups.consumers.get(&ConsumerId::Backup(name))?.is_some() {
-        return Err(BackupError::Vanished { name, location });
+        let command = restart_command(config);
+        return Err(BackupError::Vanished {
+            name,
+            location,
+            command,
+        });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::config::ClusterConfig;
+
+    use super::*;
+
+    fn backup(options: &str) -> BackupConfig {
+        let text = format!(
+            "cluster = 'c'\n\
+             [[region]]\nid = 'us'\nnode = [{{ id = 'us-1', http = '127.0.0.1:1', quic = '127.0.0.1:1' }}]\n\
+             [[backup]]\nname = 'main'\nregion = 'us'\ntarget = 's3://backups/atoll'\n{options}"
+        );
+        let mut config = ClusterConfig::parse("regions.toml", &text).unwrap();
+        config.backups.remove(0)
+    }
+
+    #[test]
+    fn same_bucket_name_at_another_service_is_another_target() {
+        let first = backup("s3_endpoint = 'https://a.example'");
+        let second = backup("s3_endpoint = 'https://b.example'");
+        assert_ne!(location_of(&first), location_of(&second));
+    }
+
+    #[test]
+    fn restart_command_selects_the_placement() {
+        let command = restart_command(&backup("placement = 'eu'"));
+        assert_eq!(command, "atoll consumer delete backup/main --placement eu");
+    }
 }

@@ -20,6 +20,7 @@ use crate::backup::archiver::{Archiver, Snapshots};
 use crate::backup::claim::Claim;
 use crate::backup::error::BackupError;
 use crate::backup::jobs::{BackupJobRecord, JobKind};
+use crate::backup::location;
 use crate::backup::manifest::Manifest;
 use crate::backup::prune::prune;
 use crate::backup::repair;
@@ -265,7 +266,8 @@ impl ArchiveWorker {
             remedy: match action {
                 Duty::Find => format!(
                     "Mount or recover the target. If its files are permanently lost, start a new backup \
-                     with `atoll consumer delete backup/{name}`."
+                     with `{}`.",
+                    location::restart_command(&self.config)
                 ),
                 Duty::Write | Duty::Verify | Duty::Prune => {
                     "Fix the cause that `atoll worker list --errors` shows.".to_owned()
@@ -291,13 +293,10 @@ impl ArchiveWorker {
             Some(archiver) if archiver.writer.is_owner().await? => archiver,
             _ => {
                 let opened = Box::pin(Archiver::open(&self.backups, &self.config, &self.claim)).await;
-                if matches!(opened, Err(BackupError::Vanished { .. })) {
-                    self.report(Duty::Find, true);
-                }
+                self.report(Duty::Find, matches!(opened, Err(BackupError::Vanished { .. })));
                 opened?
             }
         };
-        self.clear_failure(Duty::Find);
         let size_before = archiver.writer.manifest.size_bytes();
         let result = Box::pin(self.execute(&mut archiver, step, progress)).await;
         if matches!(step, Step::Prune { .. }) {

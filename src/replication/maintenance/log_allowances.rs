@@ -74,6 +74,15 @@ struct Account {
 }
 
 impl AccountId {
+    /// Returns the size to which the account is trimmed, given its allowance and the fair share.
+    fn limit(&self, allowance: u64, share: u64) -> u64 {
+        if self.is_elastic() {
+            allowance.min(share)
+        } else {
+            allowance
+        }
+    }
+
     /// Returns whether the account shrinks if many tenants use their allowances.
     fn is_elastic(&self) -> bool {
         self.purpose == Purpose::Feeds && !self.owner.is_system()
@@ -121,6 +130,9 @@ pub struct LogAllowances {
     /// Each log with its first entry that has not been charged, in round-robin order.
     uncharged: VecDeque<(PartitionId, LogIndex)>,
     accounts: BTreeMap<AccountId, Account>,
+    /// The latest cap on the elastic accounts, in bytes. Spans must shrink with the cap, or removing
+    /// the oldest span of a partition would also remove its newest changes.
+    share: u64,
     /// The entries from which a tenant's changes must be removed, in round-robin order.
     excess: VecDeque<(AccountId, Span)>,
 }
@@ -133,6 +145,7 @@ impl LogAllowances {
             namespaces,
             uncharged,
             accounts: BTreeMap::new(),
+            share: u64::MAX,
             excess: VecDeque::new(),
         }
     }
@@ -192,11 +205,8 @@ impl LogAllowances {
                     owner: owner.clone(),
                     purpose,
                 };
-                let allowance = allowance(&self.namespaces, holds, &id);
-                self.accounts
-                    .entry(id)
-                    .or_default()
-                    .charge(span.clone(), allowance);
+                let limit = id.limit(allowance(&self.namespaces, holds, &id), self.share);
+                self.accounts.entry(id).or_default().charge(span.clone(), limit);
             }
         }
         Ok(true)
@@ -215,12 +225,9 @@ impl LogAllowances {
                 demands.push(account.bytes().min(allowance(&self.namespaces, holds, id)));
             }
         }
-        let share = fair_share(demands, filling_bytes(holds)).max(ALLOWANCE_BYTES_MIN);
+        self.share = fair_share(demands, filling_bytes(holds)).max(ALLOWANCE_BYTES_MIN);
         for (id, account) in &mut self.accounts {
-            let mut limit = allowance(&self.namespaces, holds, id);
-            if id.is_elastic() {
-                limit = limit.min(share);
-            }
+            let limit = id.limit(allowance(&self.namespaces, holds, id), self.share);
             for span in account.take_excess(limit) {
                 let queued = self
                     .excess

@@ -32,7 +32,7 @@ use crate::s3::import::listing::merged_page;
 use crate::s3::import::scan::history_of;
 use crate::s3::import::source::{IMPORT_HEADER, SourceAttributes, SourceError, SourceVersion};
 use crate::s3::protocol::errors::S3Result;
-use crate::s3::request::call::{Call, OpenBucket, no_such_key, precondition_failed};
+use crate::s3::request::call::{Call, OpenBucket, copy_source_changed, no_such_key, precondition_failed};
 use crate::s3::security::guard;
 
 /// Number of attempts for an object that keeps changing.
@@ -273,6 +273,9 @@ impl ReadThrough {
                     match fetched.map_err(RequestError::from)? {
                         Comparison::Deferred => {}
                         Comparison::Absent => return Err(no_such_key()),
+                        Comparison::Different if matches!(condition, Precondition::CurrentIs(_)) => {
+                            return Err(copy_source_changed());
+                        }
                         Comparison::Different => return Err(precondition_failed()),
                     }
                 }

@@ -550,9 +550,7 @@ impl Call {
                     Some(Precondition::Exists | Precondition::Matches(_) | Precondition::CurrentIs(_)),
                 ) => no_such_key(),
                 (WriteRejection::PreconditionFailed { .. }, Some(Precondition::CurrentIs(_))) => {
-                    S3Error::from(RequestError::unavailable(
-                        "the object changed while it was being copied: try again",
-                    ))
+                    copy_source_changed()
                 }
                 (WriteRejection::PreconditionFailed { .. }, _) => precondition_failed(),
                 (WriteRejection::Locked(locked @ LockRejection::NotLockable), _) => {
@@ -575,6 +573,11 @@ pub(in crate::s3) fn no_such_bucket() -> S3Error {
 
 pub(in crate::s3) fn no_such_key() -> S3Error {
     error(S3ErrorCode::NoSuchKey, "the specified key does not exist")
+}
+
+/// Returns a retryable error, because the precondition of a copy onto itself is internal.
+pub(in crate::s3) fn copy_source_changed() -> S3Error {
+    RequestError::unavailable("the object changed while it was being copied: try again").into()
 }
 
 pub(in crate::s3) fn precondition_failed() -> S3Error {

@@ -115,7 +115,9 @@ fn is_deleting_operation(operation: &Operation) -> bool {
         // A legal hold or a governance retention must be released before the delete.
         | Operation::LockObject { .. } => true,
         Operation::Bounded(operation) => matches!(operation, BoundedOperation::Delete),
-Operation::Import { change, .. } => matches!(**change, ImportChange::Exclude | ImportChange::Prune { .. }),
+        Operation::Import { change, .. } => {
+            matches!(**change, ImportChange::Exclude | ImportChange::Prune { .. })
+        }
         Operation::UpdateSet { add, .. } => add.is_empty(),
         Operation::UpdateMap { set, .. } => set.is_empty(),
         Operation::UpdateFields(_, update) => update.only_removes(),
@@ -135,6 +137,8 @@ fn is_deleting_delta(delta: &Delta) -> bool {
         Delta::ObjectPut { value, .. } => matches!(value, ObjectValue::Tombstone { .. }),
         // The exclusion that accompanies a delete during an import.
         Delta::UploadPut { value, .. } => value.is_delete_marker,
+        // The purge worker settles counter TTLs in the same commits as its purges.
+        Delta::Counter(delta) => delta.only_frees_space(),
         _ => delta.is_removal(),
     }
 }

@@ -390,7 +390,7 @@ impl CounterRow {
     }
 
     /// Returns the delta that gives all additions the expiration time of a stable TTL, if needed.
-    fn plan_cover(&self, stable: &VersionVector) -> Option<Delta> {
+    fn plan_settlement(&self, stable: &VersionVector) -> Option<Delta> {
         self.unsettled_ttls().find(|dot| stable.covers(dot))?;
         let cover = CounterExpiration {
             at: self.expires_at()?,
@@ -639,7 +639,7 @@ impl RowRules for CounterRow {
         }
         if floors.is_empty() {
             let purge = Purge::plan(self, id, now, stable).map(Delta::Purge);
-            purge.or_else(|| self.plan_cover(stable))
+            purge.or_else(|| self.plan_settlement(stable))
         } else {
             Some(Delta::CounterFloors { floors })
         }

@@ -102,7 +102,13 @@ impl CounterDelta {
     }
 
     pub(super) fn is_removal(&self) -> bool {
-        self.ttl.is_none() && self.addition.is_none() && self.cover.is_none()
+        self.only_frees_space() && self.cover.is_none()
+    }
+
+    /// Returns whether the change only removes additions, or lets them expire.
+    #[must_use]
+    pub fn only_frees_space(&self) -> bool {
+        self.ttl.is_none() && self.addition.is_none()
     }
 
     pub(super) fn size_bytes(&self) -> usize {

@@ -411,7 +411,10 @@ impl Counter<'_> {
         }
         let result = self.commit(Reclaim { region, sold }).await?;
         // A concurrent request can release the rights after the check.
-        let is_no_op = matches!(&result, QueryResult::Written(written) if written.outcome.is_ok() && written.version().is_none());
+        let is_no_op = match &result {
+            QueryResult::Written(written) => written.outcome.is_ok() && written.version().is_none(),
+            _ => false,
+        };
         if sold > 0 && is_no_op {
             return Err(shortage(0));
         }

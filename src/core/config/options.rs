@@ -123,8 +123,8 @@ pub struct StorageOptions {
     /// years): period in which a region downloads all of its cold data once to detect corruption.
     pub cold_scrub_period: Duration,
     /// `purge_interval_ms`, default 5000, 50 to 86,400,000: pause between rounds of purging
-    /// tombstones and expired values. It affects only how promptly space is freed, never whether a
-    /// purge is safe.
+    /// tombstones and expired values. It never affects whether a purge is safe. The TTL of a collection
+    /// or counter must be longer than this pause to also expire concurrent writes of other regions.
     pub purge_interval: Duration,
     /// `conflict_log_retention_ms`, default 2,592,000,000 (30 days), 1000 to 315,360,000,000 (ten
     /// years): time for which losing versions remain in the conflict log.

@@ -87,7 +87,7 @@ impl LiveRowReader<'_> {
             }
         }
         Err(RequestError::unavailable(format!(
-            "the {} was dropped repeatedly during the read: try again",
+            "the {} was dropped or expired repeatedly during the read: try again",
             record.record_type.name()
         )))
     }
@@ -269,9 +269,9 @@ impl LiveRowReader<'_> {
             Some(Summary::Transient { count, transient }) => (count, transient),
             _ => (0, 0),
         };
-        let has_drops = marker.is_some_and(|marker| marker.hides_values(self.now));
+        let hides_values = marker.is_some_and(|marker| marker.hides_values(self.now));
         let is_marker_transient = marker.is_some_and(|marker| !marker.is_tombstone());
-        if !has_drops && transient == u64::from(is_marker_transient) {
+        if !hides_values && transient == u64::from(is_marker_transient) {
             return Ok(stored);
         }
         let mut size = 0;
@@ -279,7 +279,7 @@ impl LiveRowReader<'_> {
         let mut bytes = 0;
         let range = RowKey::parts_range(self.partition, record, None);
         scan(self.store, Family::Rows, &range, |key, value| {
-            if size > 0 && !has_drops && bytes >= bytes_max {
+            if size > 0 && !hides_values && bytes >= bytes_max {
                 size += unread;
                 return Ok(ControlFlow::Break(()));
             }

@@ -505,6 +505,17 @@ fn writes_before_the_expiration_do_not_enter_the_next_collection() {
 }
 
 #[test]
+fn write_in_transit_at_the_expiration_joins_the_next_collection_unless_sealed() {
+    for (sealing, late) in [(None, Some(1)), (Some(Maintain(A)), None)] {
+        let mut steps = expiring_collection(Set);
+        steps.extend([Write(A, put(Set, "late", 1), None), Wait(200)]);
+        steps.extend(sealing);
+        steps.push(Write(B, put(Set, "new", 1), None));
+        check(Set, &steps, &[("old", None), ("late", late), ("new", Some(1))]);
+    }
+}
+
+#[test]
 fn ttl_ends_with_the_last_member() {
     for kind in [Set, Map, SortedSet] {
         let removed = vec![Write(A, remove(kind, "old"), None)];

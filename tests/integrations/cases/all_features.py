@@ -81,14 +81,14 @@ class AllFeatures:
 
     # Setup
 
-    def start_cluster(self, name, atoll, tables, objects, backup_options, hubs, added=(), over_relay=False, region_options=""):
+    def start_cluster(self, name, atoll, tables, objects, backup_options, hubs, added=(), over_relay=False, schemes=None):
         """Creates the cluster, and restarts it with security, the relay and the addresses of the `added` regions."""
         sandbox, regions = self.sandbox, (*FOUNDERS, *added)
         self.cold, self.provider = ColdStore(sandbox), Mock(sandbox)
 
         def prepare(cluster):
             self.cold.configure(cluster)
-            cluster.region_options += region_options
+            cluster.schemes = schemes or {}
             new_keys(cluster)
             cluster.http += ", request_timeout_ms = 15000"
             self.all_nodes = [node for node in cluster.nodes if node.region == EAST or node.name.endswith("-1")]

@@ -26,7 +26,7 @@ OBJECTS = "lifecycle_day_ms = 60000, lifecycle_interval_ms = 20000, garbage_grac
 BACKUP = {"interval_ms": 15_000, "snapshot_interval_ms": 120_000, "retention_ms": 180_000}
 SCRUB_SECONDS = 120
 # By default, a region of three nodes keeps full copies and creates no hot packs.
-ERASURE_CODING = 'erasure_coding = "2+1"\n'
+SCHEMES = {EAST: "2+1"}
 TABLES = f"""
 [replication]
 heartbeat_interval_ms = 1000
@@ -221,7 +221,7 @@ class Soak(AllFeatures):
 def soak(sandbox):
     test = Soak(sandbox)
     note(f"data and logs are in {sandbox.directory}, and samples in {sandbox.options.samples}")
-    test.start_cluster("soak", sandbox.options.atoll, TABLES, OBJECTS, BACKUP, HUBS, ADDED, over_relay=True, region_options=ERASURE_CODING)
+    test.start_cluster("soak", sandbox.options.atoll, TABLES, OBJECTS, BACKUP, HUBS, ADDED, over_relay=True, schemes=SCHEMES)
     test.create_keys()
     test.create_data()
     test.attempt(test.run)

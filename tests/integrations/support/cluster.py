@@ -147,6 +147,8 @@ class Cluster:
         self.objects = f"garbage_grace_ms = {GARBAGE_GRACE_MS}"
         # Additional lines for each `region` table.
         self.region_options = ""
+        # The erasure coding scheme of each region that does not use the default.
+        self.schemes = {}
         # The hubs of each spoke.
         self.hubs = {}
         self.atoll, self.directory = atoll, directory
@@ -170,6 +172,8 @@ class Cluster:
         text += f"objects = {{ {self.objects} }}\n"
         for region in self.regions:
             text += f'\n[[region]]\nid = "{region}"\n{self.region_options}'
+            if region in self.schemes:
+                text += f'erasure_coding = "{self.schemes[region]}"\n'
             if region in self.hubs:
                 text += f"hubs = {json.dumps(self.hubs[region])}\n"
             for node in self.nodes_of(region):

@@ -269,6 +269,11 @@ impl Context {
         reply
     }
 
+    /// Makes the next request to `region` use another node.
+    pub fn switch_node(&self, region: RegionId) {
+        self.gateway.rotate(self.resolve(region));
+    }
+
     /// Repeats a request until it succeeds, within the time limit of [`Self::eventually`].
     pub async fn send_until_ok(&self, target: impl Into<Target>, call: &Call) -> Result<Reply, String> {
         let target: Target = target.into();

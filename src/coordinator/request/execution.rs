@@ -81,7 +81,7 @@ impl Execution<'_> {
         RequestError::TimedOut {
             reason: format!(
                 "{cause} within {} ms: nothing was changed; allow more time with \
-                 Atoll-Timeout-Ms, or try another region",
+                 Atoll-Timeout-Ms, or try another node or region",
                 self.request.timeout.as_millis()
             ),
             committed: Committed::No,

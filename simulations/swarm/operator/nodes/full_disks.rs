@@ -12,7 +12,7 @@ use axum::http::Method;
 use super::{Claim, PAUSE, in_region, machines, members};
 use crate::swarm::operator::configuration;
 use crate::swarm::workloads::packing::content;
-use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Property};
+use crate::swarm::{Activity, Call, Container, Context, Definition, Key, Property, Reply};
 use crate::world::World;
 use crate::world::site::Site;
 use crate::world::volume::VolumeCondition;
@@ -134,6 +134,19 @@ fn check_engines(world: &World, site: Site, copies: &[CopyId]) -> Result<(), Str
     Ok(())
 }
 
+/// Repeats a removal until it succeeds. A full node that needs a snapshot cannot catch up, so the
+/// operator tries another node, as the error advises. A rejection for lack of space is not evaded.
+async fn send_removal(context: &Context, region: RegionId, call: &Call) -> Result<Reply, String> {
+    let attempt = || async move {
+        let result = context.send(region, call).await.success();
+        if result.as_ref().is_err_and(|error| !error.contains("disk full")) {
+            context.switch_node(region);
+        }
+        result
+    };
+    context.eventually(attempt).await
+}
+
 async fn free_space(context: &Context, site: Site) -> Result<(), String> {
     let region = site.region;
     let copies = context.world(move |world| running_copies(world, site)).await;
@@ -162,15 +175,16 @@ async fn free_space(context: &Context, site: Site) -> Result<(), String> {
         }
     }
     for key in &deleted_keys() {
-        let reply = context.send_until_ok(region, &key.call(Method::DELETE)).await?;
+        let reply = send_removal(context, region, &key.call(Method::DELETE)).await?;
         if let Ok(Some(_)) = context.read(region, key).await {
             context.violation(Property::Honesty, format!("{key} is readable after {reply}"));
         }
     }
     for (call, key) in &removals() {
-        context.send_until_ok(region, call).await?;
+        send_removal(context, region, call).await?;
         let is_removed = || async move {
-            match context.read(region, key).await? {
+            let read = context.read(region, key).await;
+            match read.inspect_err(|_| context.switch_node(region))? {
                 None => Ok(()),
                 Some(_) => Err(format!("{key} is readable after {} {}", call.method, call.path)),
             }

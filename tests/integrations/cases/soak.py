@@ -12,7 +12,7 @@ import time
 from cases.all_features import EAST, SOUTH, WEST, AllFeatures
 from harness import MIB, case, check, cli, note
 from cases.soak_load import RETRY_SECONDS
-from cases.soak_usage import PLATEAU_SECONDS_MIN, Usage, disk_usage, process_usage
+from cases.soak_usage import PLATEAU_SECONDS_MIN, Usage, cache_usage, disk_usage, process_usage
 from cases.storage import destroy, shard_files
 
 # The share of the run after which each further region is added.
@@ -171,7 +171,8 @@ class Soak(AllFeatures):
 
     def sample(self):
         for node in self.nodes:
-            self.usage.record(node.name, process_usage(node.process) | disk_usage(node.data))
+            caches = cache_usage(node) if node.name in NEVER_KILLED else {}
+            self.usage.record(node.name, process_usage(node.process) | caches | disk_usage(node.data))
         self.usage.record("dns", process_usage(self.dns))
         self.usage.record("backups", disk_usage(self.backups))
         self.usage.record("cold-store", disk_usage(self.cold.directory / "backups"))

@@ -3,10 +3,12 @@
 import collections
 import contextlib
 import csv
+import http.client
 import os
 import re
 import statistics
 import time
+import urllib.request
 from pathlib import Path
 
 from harness import MIB, check, note
@@ -47,6 +49,17 @@ def process_usage(process):
     return {}
 
 
+def cache_usage(node):
+    """Returns the part of a node's memory that RocksDB accounts for, unless the node is down or frozen."""
+    with contextlib.suppress(OSError, http.client.HTTPException):
+        request = urllib.request.Request(f"{node.url}/metrics", headers=node.headers)
+        with urllib.request.urlopen(request, timeout=1) as response:
+            page = response.read().decode()
+        sizes = re.findall(r"^atoll_storage_(?:block_cache|memtable)_bytes.* (\S+)$", page, re.MULTILINE)
+        return {"caches_mib": sum(map(float, sizes)) / MIB}
+    return {}
+
+
 def disk_usage(root):
     """Counts the audit log and RocksDB's diagnostics separately, because neither rotates in an hour."""
     usage = collections.Counter()
@@ -64,7 +77,7 @@ def disk_usage(root):
 class Usage:
     def __init__(self, file):
         self.started, self.samples = time.monotonic(), collections.defaultdict(list)
-        self.writer = csv.DictWriter(file, ["seconds", "name", *GROWTH_MAX, "database_mib", "logs_mib", "cpu_seconds"])
+        self.writer = csv.DictWriter(file, ["seconds", "name", *GROWTH_MAX, "caches_mib", "database_mib", "logs_mib", "cpu_seconds"])
         self.writer.writeheader()
 
     def elapsed(self):

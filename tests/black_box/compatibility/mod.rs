@@ -21,7 +21,7 @@ use crate::harness::{
 const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compatibility");
 
 /// The commands that populate a new archive.
-const WRITES: [&str; 17] = [
+const WRITES: [&str; 22] = [
     "namespace put carts --conflict-policy siblings",
     "put carts ada coconut",
     "put shop greeting hello",
@@ -32,6 +32,11 @@ const WRITES: [&str; 17] = [
     "set add shop colors red green",
     "map set shop prices parasol 25",
     "flag enable shop sale",
+    "map increment shop stock parasol 3",
+    "sorted-set set shop scores ada 7",
+    "sorted-set increment shop scores ada 2",
+    "set add shop expiring first",
+    "expire shop expiring 365d --type set",
     "kms create photos",
     "bucket create photos",
     "bucket versioning photos enable",
@@ -42,7 +47,7 @@ const WRITES: [&str; 17] = [
 ];
 
 /// The commands whose output a new archive records.
-const READS: [&str; 10] = [
+const READS: [&str; 12] = [
     "get carts ada",
     "get shop greeting",
     "keys shop",
@@ -50,6 +55,8 @@ const READS: [&str; 10] = [
     "set members shop colors",
     "map get shop prices parasol",
     "flag get shop sale",
+    "map get shop stock parasol",
+    "sorted-set members shop scores",
     "bucket versioning photos",
     "object get photos/small -",
     "object get photos/large -",
@@ -229,6 +236,10 @@ async fn write_release_archive() {
         return;
     }
     let cluster = prepare(3, "region = \"us-east\"").await;
+    // By default, three nodes keep full copies, so the archive would have no stripes.
+    for node in cluster.nodes() {
+        node.edit_config(|text| text.replace("[[region]]\n", "[[region]]\nerasure_coding = '2+1'\n"));
+    }
     let dir = cluster.dir();
     let node = cluster.us();
     fs::create_dir(dir.join("keys")).unwrap();
@@ -241,7 +252,7 @@ async fn write_release_archive() {
     output(&cluster, node, "upgrade finalize").await;
     // The backup has some of the data in a snapshot, and the rest in its log.
     for (writes, backup) in WRITES
-        .chunks(9)
+        .chunks(WRITES.len().div_ceil(2))
         .zip(["backup create --snapshot", "backup create"])
     {
         for line in writes.iter().chain([&backup]) {

@@ -135,7 +135,7 @@ fn check_engines(world: &World, site: Site, copies: &[CopyId]) -> Result<(), Str
 }
 
 /// Repeats a removal until it succeeds. A full node that needs a snapshot cannot catch up, so the
-/// operator tries another node, as the error advises. A rejection for lack of space is not evaded.
+/// operator tries another node, as the error advises. A "disk full" rejection is never evaded.
 async fn send_removal(context: &Context, region: RegionId, call: &Call) -> Result<Reply, String> {
     let attempt = || async move {
         let result = context.send(region, call).await.success();

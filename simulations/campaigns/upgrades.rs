@@ -57,6 +57,16 @@ pub fn params(seed: u64) -> RunParams {
     if Rng::new(seed, "upgrade faults").percent(30) {
         params.faults = Faults::default();
     }
+    // Idempotency records follow a moved home region only from level 3 (decision 0105), so a run
+    // has either moves or idempotency keys. The other campaigns combine them.
+    let workload = &mut params.workload;
+    if workload.strong > 0 && workload.handovers > 0 && workload.keyed_percent > 0 {
+        if Rng::new(seed, "upgrade workload").percent(50) {
+            workload.handovers = 0;
+        } else {
+            workload.keyed_percent = 0;
+        }
+    }
     params
 }
 

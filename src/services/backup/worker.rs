@@ -293,7 +293,12 @@ impl ArchiveWorker {
             Some(archiver) if archiver.writer.is_owner().await? => archiver,
             _ => {
                 let opened = Box::pin(Archiver::open(&self.backups, &self.config, &self.claim)).await;
-                self.report(Duty::Find, matches!(opened, Err(BackupError::Vanished { .. })));
+                // An access error does not show that the backup has returned, so the report stays
+                // until the failed writes are reported.
+                let is_inaccessible = matches!(opened, Err(BackupError::Access { .. }));
+                if !is_inaccessible || self.failures >= FAILURES_REPORTED {
+                    self.report(Duty::Find, matches!(opened, Err(BackupError::Vanished { .. })));
+                }
                 opened?
             }
         };

@@ -10,9 +10,9 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-# If PGO or BOLT fails, the build skips that optimization. The binary then uses more CPU time.
+# If PGO or BOLT fails, the build skips the remaining optimizations, and the binary uses more CPU time.
 RUN scripts/release/pgo /linked \
-    || { cargo rustc --package atoll --locked --release --bin atoll -- -C link-arg=-Wl,--emit-relocs && cp target/release/atoll /linked; }
+    || { cargo build --package atoll --locked --release --bin atoll && cp target/release/atoll /linked; }
 RUN scripts/release/bolt /linked /atoll || strip --strip-all -o /atoll /linked
 RUN mkdir /data
 

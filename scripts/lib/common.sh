@@ -51,12 +51,11 @@ use_static_rocksdb() {
   fi
 }
 
-# build_release ARGUMENT...: builds the release binary. The arguments apply only to the final
-# compiler invocation, which links the binary.
+# Builds the release binary without PGO and BOLT.
 build_release() {
   use_static_rocksdb
   scripts/setup
-  cargo rustc --package atoll --locked --release --bin atoll -- "$@"
+  cargo build --package atoll --locked --release --bin atoll
 }
 
 # On ARM64, BOLT 19 can crash or emit a corrupt binary (llvm-project issues 89549 and 133465).

@@ -429,15 +429,15 @@ async fn deleted_target_gets_a_new_backup_only_on_request() {
     cluster.stop().await;
 }
 
+async fn status_text(node: &ClusterNode) -> String {
+    let response = node.api("GET /v1/cluster/status", &[], "").await;
+    response.expect(200).json().to_string()
+}
+
 /// Waits until the writer's health and its worker show `problem`, or both show none.
 async fn wait_for_problem(node: &ClusterNode, problem: Option<&str>) {
     wait_until("health and the worker agree", async || {
-        let status = node
-            .api("GET /v1/cluster/status", &[], "")
-            .await
-            .expect(200)
-            .json()
-            .to_string();
+        let status = status_text(node).await;
         let failing = node.handles().workers.failing();
         let is_failing = failing
             .iter()
@@ -473,6 +473,19 @@ async fn backup_fails_while_its_mount_is_missing_and_then_continues() {
     let node = &cluster[0];
     wait_for_problem(node, Some("backup main cannot be found")).await;
     assert_fails(node, "create", VANISHED).await;
+
+    // Health has no gap when the missing backup becomes an inaccessible target.
+    fs::remove_dir(target.path()).unwrap();
+    fs::write(target.path(), "").unwrap();
+    wait_until("the failed writes are reported", async || {
+        let status = status_text(node).await;
+        assert!(status.contains("backup main cannot be"), "{status}");
+        check(!status.contains("backup main cannot be found"), status)
+    })
+    .await;
+    fs::remove_file(target.path()).unwrap();
+    fs::create_dir(target.path()).unwrap();
+    wait_for_problem(node, Some("backup main cannot be found")).await;
 
     // The rename fails unless the mount point is still empty.
     fs::rename(&unmounted, target.path()).unwrap();

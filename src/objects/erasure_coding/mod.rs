@@ -77,7 +77,7 @@ pub use self::pack_erasure::ErasureProgress;
 pub use self::reader::PackReader;
 pub use self::region::PackRegion;
 pub use self::region::StorageStats;
-pub use self::reports::RefreshedReports;
+pub use self::reports::RefreshedReport;
 use atoll_cluster::metadata::Quotas;
 use atoll_runtime::env::Entropy;
 use atoll_runtime::supervision::{Next, Schedule, Spec, Supervisor, Throttle};

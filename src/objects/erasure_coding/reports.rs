@@ -20,12 +20,12 @@ use crate::erasure_coding::scan_state::{SCAN_WAIT, ScanEpoch, Scanner};
 /// Time for a response after a node has stopped waiting for its scans.
 const RESPONSE_TIME: Duration = Duration::from_secs(1);
 
-/// The result of [`PackRegion::refreshed_reports`].
-pub struct RefreshedReports {
-    /// The report of each member of the region, or `None` for a node that does not respond.
-    pub reports: Vec<(NodeId, Option<StorageReport>)>,
-    /// The state of the scans behind each report. Omits the nodes of Atoll 1.0.
-    pub scans: BTreeMap<NodeId, ScanProgress>,
+/// A node's part of the result of [`PackRegion::refreshed_reports`].
+pub struct RefreshedReport {
+    /// `None` if the node does not respond.
+    pub report: Option<StorageReport>,
+    /// The state of the scans behind the report. `None` for an unreachable node or Atoll 1.0.
+    pub scan: Option<ScanProgress>,
 }
 
 /// The latest report of each reachable node, with the time of its arrival.
@@ -67,25 +67,32 @@ impl PackRegion {
 
     /// Like [`Self::reports`], but first makes the reachable nodes run the scans that their reports
     /// are missing, and waits briefly for the scans.
-    pub async fn refreshed_reports(&self) -> RefreshedReports {
-        let mut scans = self.request_scans().await;
-        let reports = self.reports().await;
-        // A node that started during the wait reports empty totals.
-        for node in self.upgraded_nodes() {
-            scans.entry(node).or_insert(ScanProgress::Pending);
-        }
-        RefreshedReports { reports, scans }
+    pub async fn refreshed_reports(&self) -> Vec<(NodeId, RefreshedReport)> {
+        let reachable = &self.reachable();
+        let calls = broadcast(self.reporting_nodes(), |node| async move {
+            if !reachable.contains(&node) {
+                return RefreshedReport {
+                    report: None,
+                    scan: None,
+                };
+            }
+            let scan = self.request_scans(node).await;
+            // A node that restarts loses its totals, so this does not wait for the other nodes.
+            let report = self.report_of(node, Duration::ZERO).await;
+            RefreshedReport { report, scan }
+        });
+        calls.all().await
     }
 
-    async fn request_scans(&self) -> BTreeMap<NodeId, ScanProgress> {
-        let calls = broadcast(self.upgraded_nodes(), |node| async move {
-            let call = Box::pin(self.call(node, calls::RefreshStorageReport));
-            match timeout(SCAN_WAIT + RESPONSE_TIME, call).await {
-                Ok(Ok(progress)) => progress,
-                _ => ScanProgress::Pending,
-            }
-        });
-        calls.all().await.into_iter().collect()
+    async fn request_scans(&self, node: NodeId) -> Option<ScanProgress> {
+        if !self.is_upgraded(node) {
+            return None;
+        }
+        let call = Box::pin(self.call(node, calls::RefreshStorageReport));
+        match timeout(SCAN_WAIT + RESPONSE_TIME, call).await {
+            Ok(Ok(progress)) => Some(progress),
+            _ => Some(ScanProgress::Pending),
+        }
     }
 
     /// Serves [`calls::RefreshStorageReport`] for this engine and its placements.
@@ -120,19 +127,27 @@ impl PackRegion {
     }
 
     async fn reports_within(&self, max_age: Duration) -> Vec<(NodeId, Option<StorageReport>)> {
-        let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
         let reachable = &self.reachable();
         let cache = &self.report_cache;
         cache.0.lock().retain(|node, _| reachable.contains(node));
-        let nodes = members.unwrap_or_else(|| reachable.clone());
-        let calls = broadcast(nodes, |node| async move {
+        let calls = broadcast(self.reporting_nodes(), |node| async move {
             if !reachable.contains(&node) {
                 return None;
             }
-            let query = async move { Box::pin(self.call(node, calls::GetStorageReport)).await.ok() };
-            cache.get(node, max_age, query).await
+            self.report_of(node, max_age).await
         });
         calls.all().await
+    }
+
+    async fn report_of(&self, node: NodeId, max_age: Duration) -> Option<StorageReport> {
+        let query = async move { Box::pin(self.call(node, calls::GetStorageReport)).await.ok() };
+        self.report_cache.get(node, max_age, query).await
+    }
+
+    /// Returns the members of the region, including unreachable nodes.
+    fn reporting_nodes(&self) -> Vec<NodeId> {
+        let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
+        members.unwrap_or_else(|| vec![self.identity.node])
     }
 }
 

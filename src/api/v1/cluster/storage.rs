@@ -1,5 +1,7 @@
 //! The endpoint for the region's object storage: tiers, stripes and disks.
 
+use std::collections::BTreeMap;
+
 use atoll_client::admin::storage::{
     Disk, DiskCondition, NodeDisks, RegionStorage, ScanStage, StorageTier, StripeCount, TierBytes,
 };
@@ -45,9 +47,12 @@ fn describe_disks(node: NodeId, report: Option<StorageReport>, scan: Option<&Sca
 
 async fn get(api: &ClusterApi) -> HttpResult {
     let region = &api.pack_region;
-    let refreshed = region.refreshed_reports().await;
-    let reports = refreshed.reports;
-    let scans = refreshed.scans;
+    let mut reports = Vec::new();
+    let mut scans = BTreeMap::new();
+    for (node, refreshed) in region.refreshed_reports().await {
+        reports.push((node, refreshed.report));
+        scans.extend(refreshed.scan.map(|scan| (node, scan)));
+    }
     let (reclaimable, quarantine) =
         tokio::join!(region.reclaimable(), region.quarantine(QuarantineAction::Report));
     let mut tally = StorageTally::default();

@@ -93,14 +93,19 @@ check_without_warnings() {
 
 # llvm_tool NAME PACKAGE: prints the resolved path of an LLVM tool, because some tools locate their
 # libraries relative to that path. When run as root on Debian, installs PACKAGE if necessary.
-# Debian's unversioned packages are too old.
+# Fails unless the tool is from LLVM 19 or later. Debian's unversioned packages are too old.
 llvm_tool() {
   local found
   if ! command -v "$1-19" >/dev/null && [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
-    { apt-get update && apt-get install -y --no-install-recommends "$2"; } >/dev/null 2>&1 || true
+    # Another installation, such as an unattended upgrade, can hold the lock.
+    { apt-get update; apt-get install -y --no-install-recommends -o DPkg::Lock::Timeout=600 "$2"; } >/dev/null || true
   fi
   if ! found=$(command -v "$1-19" || command -v "$1"); then
     echo "$script_name: $1 is missing (Debian: apt-get install $2)" >&2
+    return 1
+  fi
+  if ! [[ $("$found" --version 2>&1) =~ LLVM\ version\ ([0-9]+) ]] || [ "${BASH_REMATCH[1]}" -lt 19 ]; then
+    echo "$script_name: $found is older than LLVM 19 (Debian: apt-get install $2)" >&2
     return 1
   fi
   realpath "$found"

@@ -67,17 +67,18 @@ pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
         Err(error) => return fail(&error),
     };
     permissions::create_private_files();
-    let _logs = start_logs();
-    let result = runtime.block_on(server(signals));
-    let code = match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => error
-            .downcast_ref::<CliError>()
-            .map_or_else(|| fail(&*error), CliError::report),
+    let logs = start_logs();
+    let Err(error) = runtime.block_on(server(signals)) else {
+        // Tasks may still log while the runtime shuts down.
+        drop(runtime);
+        return ExitCode::SUCCESS;
     };
-    // Tasks may still log while the runtime shuts down.
-    drop(runtime);
-    code
+    // Flush the logs so that the error is the last line. The error is printed before the runtime
+    // shuts down, because a hung disk can block the shutdown.
+    drop(logs);
+    error
+        .downcast_ref::<CliError>()
+        .map_or_else(|| fail(&*error), CliError::report)
 }
 
 #[cfg(test)]

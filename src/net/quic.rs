@@ -236,6 +236,11 @@ impl Network for QuicNetwork {
         self.buffer_warning.clone()
     }
 
+    fn reload_revocations(&self) {
+        // The periodic reload reports an invalid file.
+        let _ = self.dialer.trust.reload_revocations();
+    }
+
     async fn shutdown(&self) {
         self.close();
         // The activities hold the endpoint, which keeps the port bound.

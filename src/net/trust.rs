@@ -16,7 +16,8 @@ use quinn::{ClientConfig, Endpoint, ServerConfig, TransportConfig};
 use rustls::pki_types::CertificateDer;
 
 use super::certificates::{
-    NodeCertificates, NodeName, ReloadErrors, RevocationList, anchor, ca_summary, reload_periodically,
+    CertificateError, NodeCertificates, NodeName, ReloadErrors, RevocationList, anchor, ca_summary,
+    reload_periodically,
 };
 use super::config::limit_incoming;
 use super::link::QuicLink;
@@ -169,7 +170,7 @@ impl Trust {
     fn reload(&self) -> Option<ServerConfig> {
         let files = &self.config.certificates;
         // Apply revocations first, even if the files are otherwise invalid.
-        let revoked = files.revoked().map(|revoked| self.revoke(revoked));
+        let revoked = self.reload_revocations();
         let loaded = revoked.and_then(|()| NodeCertificates::load(files, self.config.now()));
         let loaded = loaded.and_then(|loaded| {
             // A reload must not change the node's identity.
@@ -193,11 +194,12 @@ impl Trust {
             .ok()
     }
 
-    /// Adds revocations and closes the affected connections.
-    fn revoke(&self, revoked: RevocationList) {
+    /// Adds the revocations in the CA bundle, and closes the affected connections.
+    pub(super) fn reload_revocations(&self) -> Result<(), CertificateError> {
+        let revoked = self.config.certificates.revoked()?;
         let mut state = self.state.lock();
         if !state.revoked.extend(revoked) {
-            return;
+            return Ok(());
         }
         let State {
             connections, revoked, ..
@@ -213,6 +215,7 @@ impl Trust {
         for link in closed {
             link.close(CloseCode::Rejected, REVOKED);
         }
+        Ok(())
     }
 
     /// Switches to `certificates` and closes connections that are no longer trusted. Returns the

@@ -16,7 +16,7 @@ use atoll_objects::erasure_coding::Compactor;
 use atoll_objects::{ObjectLayer, Objects, Sweeper};
 use atoll_replication::maintenance::Redactor;
 use atoll_replication::multiraft::RaftHandles;
-use atoll_runtime::env::CredentialsFn;
+use atoll_runtime::env::{CredentialsFn, Network};
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::Database;
 use tokio::sync::Semaphore;
@@ -41,6 +41,7 @@ pub struct ServiceParts {
     /// The service that handles object requests.
     pub objects: Objects,
     pub sinks: Arc<dyn SinkConnector>,
+    pub network: Arc<dyn Network>,
     pub credentials: CredentialsFn,
     pub request_totals: RequestTotalsFn,
     pub placement_listeners: Arc<PlacementListeners>,
@@ -135,8 +136,10 @@ impl ServiceLayer {
             node.{namespaces, identity, peers, groups},
             inventory, departure_survey, surveyors, pack_region);
         let engines = Arc::default();
+        let network = Arc::clone(&parts.network);
         let node_admin = component!(NodeAdmin:
-            node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);
+            node.{identity, local_replica, peers, scope},
+            raft, configuration, network, encryption, engines, packs, surveyor);
         let region_admin = component!(RegionAdmin:
             node.{identity, peers, groups, partitions, local_replica}, region_table, membership);
         let placement_admin = component!(PlacementAdmin:

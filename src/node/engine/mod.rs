@@ -89,6 +89,7 @@ impl Engine {
         let parts = ServiceParts {
             objects: object_service.clone(),
             sinks: Arc::clone(&base.ports.sinks),
+            network: Arc::clone(&base.ports.network),
             credentials: hooks.credentials,
             request_totals: Arc::new(move || requests.totals()),
             placement_listeners: base.joined.peers.placement_listeners(),

@@ -310,6 +310,9 @@ pub trait Network: Send + Sync + 'static {
         None
     }
 
+    /// Rereads the revoked certificates, and closes their connections. Blocks on the disk.
+    fn reload_revocations(&self) {}
+
     /// Stops accepting and closes all connections.
     async fn shutdown(&self);
 }

@@ -11,6 +11,7 @@ use atoll_core::model::consensus::{ChangeNodeError, NodeChange, RecoverError, Re
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_objects::erasure_coding::PackReader;
 use atoll_replication::multiraft::{NodeState, NodesView, RaftHandles, RegionNodeView};
+use atoll_runtime::env::Network;
 use futures_util::future::join_all;
 
 use crate::admin::configuration::{ConfigProvider, ConfigurationView, ReloadMode};
@@ -44,6 +45,7 @@ pub struct NodeAdmin {
     /// `None` in a single-node region.
     pub raft: Option<RaftHandles>,
     pub configuration: Arc<dyn ConfigProvider>,
+    pub network: Arc<dyn Network>,
     /// `None` if the node does not encrypt its data.
     pub encryption: Option<Arc<dyn EncryptionAdmin>>,
     pub scope: EngineScope,
@@ -208,7 +210,10 @@ impl NodeAdmin {
     }
 
     /// Reloads this node's configuration. See [`ConfigProvider::reload`].
+    ///
+    /// Revoked certificates are rejected when this returns, even if the configuration is invalid.
     pub fn reload_configuration(&self, mode: ReloadMode) -> Result<ConfigurationView, RequestError> {
+        self.network.reload_revocations();
         let mut members = match &self.raft {
             Some(raft) => raft.router.region_nodes(),
             None => vec![self.identity.node],

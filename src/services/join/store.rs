@@ -212,7 +212,9 @@ impl SharedStore {
             &serde_json::to_string(&next)?,
             PRIVATE,
         )?;
-        let needs_reload = has_new_text || next.secrets != current.secrets;
+        // A reload applies the revocations of reused names.
+        let has_new_names = next.document.names != current.document.names;
+        let needs_reload = has_new_text || has_new_names || next.secrets != current.secrets;
         *self.state.lock() = Arc::new(next);
         if needs_reload {
             self.changes.fetch_add(1, Ordering::SeqCst);

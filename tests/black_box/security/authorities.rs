@@ -126,6 +126,11 @@ async fn ca_rotation_in_three_node_region_applies_writes_exactly_once() {
     assert_eq!(cluster.nodes()[2].count("rolling-0").await, adds);
 }
 
+async fn revoked_connections(node: &Region) -> f64 {
+    let metrics = node.call("GET", "/metrics", "").await.expect(200).text();
+    value(&metrics, "atoll_revoked_connections_total", &[])
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_node_rejoins_with_new_certificate() {
     let cluster = Cluster::builder().nodes(1).start().await;
@@ -141,14 +146,13 @@ async fn revoked_node_rejoins_with_new_certificate() {
     for node in [us, eu] {
         copy(&certificates, node, &["ca.pem"]);
     }
+    // A reload applies the revocation at once. The other node finds it by polling the file.
+    run(&["config", "reload", "--endpoint", &us.url()]);
+    assert!(revoked_connections(us).await > 0.0);
     for node in [us, eu] {
         node.wait_for_link_with_error(ap.id, "down", "revoked").await;
-        let metrics = node.call("GET", "/metrics", "").await.expect(200).text();
-        assert!(
-            value(&metrics, "atoll_revoked_connections_total", &[]) > 0.0,
-            "{metrics}"
-        );
     }
+    assert!(revoked_connections(eu).await > 0.0);
     ap.wait_for_link_with_error(us.id, "down", "revoked").await;
     ap.put("shared", "apart").await;
 

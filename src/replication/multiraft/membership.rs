@@ -455,8 +455,12 @@ impl NodeMembership {
             (NodeChange::Add, _) if !self.consensus.configured.contains_key(&node) => {
                 return Err(ChangeNodeError::NotConfigured(node));
             }
-            (NodeChange::Add, Some((member, _))) if running.is_some_and(|running| running != member) => {
-                return Err(ChangeNodeError::OtherIncarnation { member });
+            (NodeChange::Add, Some((member, role))) if running.is_some_and(|running| running != member) => {
+                // A replacement can be added as soon as the removal of its predecessor completes.
+                return Err(match role {
+                    NodeRole::Leaving => ChangeNodeError::InProgress,
+                    _ => ChangeNodeError::OtherIncarnation { member },
+                });
             }
             // A node that is being removed may be permanently lost, and must not receive replicas.
             (NodeChange::Add, Some((_, NodeRole::Leaving))) if running.is_none() => {

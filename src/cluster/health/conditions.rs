@@ -14,6 +14,7 @@ use crate::health::losses::DetectedLosses;
 pub struct Conditions {
     pub losses: DetectedLosses,
     reported: Mutex<BTreeMap<String, Condition>>,
+    watched: Mutex<Vec<Probe>>,
     probes: Mutex<Vec<Probe>>,
     /// The backups that this node writes, and whether each has a current restore point.
     backups: Mutex<BTreeMap<BackupName, bool>>,
@@ -34,6 +35,11 @@ impl Conditions {
     /// Returns whether the condition named `key` is present.
     pub fn is_set(&self, key: &str) -> bool {
         self.reported.lock().contains_key(key)
+    }
+
+    /// Adds a condition of this node that is evaluated for each report, so it is never stale.
+    pub fn watch(&self, probe: impl Fn() -> Option<Condition> + Send + 'static) {
+        self.watched.lock().push(Box::new(probe));
     }
 
     /// Adds a condition that every node derives from replicated state. It is evaluated for each
@@ -69,8 +75,10 @@ impl Conditions {
         self.probes.lock().iter().filter_map(|probe| probe()).collect()
     }
 
-    /// Returns all conditions from [`Self::set`], ordered by key.
+    /// Returns the conditions from [`Self::set`], ordered by key, and then those from [`Self::watch`].
     pub fn all(&self) -> Vec<Condition> {
-        self.reported.lock().values().cloned().collect()
+        let mut conditions: Vec<Condition> = self.reported.lock().values().cloned().collect();
+        conditions.extend(self.watched.lock().iter().filter_map(|probe| probe()));
+        conditions
     }
 }

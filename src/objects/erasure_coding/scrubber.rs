@@ -30,6 +30,8 @@ const DISK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
     let region = &reader.region;
     watch_losses(region);
+    let shards = Arc::clone(&region.shards);
+    region.conditions.watch(move || unusable_disks(&shards.disks()));
     let interval = run_interval(region);
     let schedule = Schedule::every(interval).first_after(interval.min(region.options.pack_interval));
     let scrubbed = Arc::clone(region);
@@ -144,20 +146,22 @@ impl Worker for ShardScrubber {
 /// Refetches corrupt and lost replicas, and drains disks. Fails while a disk has failed, which
 /// degrades the node's health.
 async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Failure> {
-    let is_cold_failing = region.is_cold_store_failing();
-    region
-        .conditions
-        .set("cold/unavailable", is_cold_failing.then(cold_store_failing));
-    let disks = region.shards.disks();
-    region.conditions.set("disks/full", out_of_space(&disks));
-    let unusable = unusable_disks(&disks);
-    region.conditions.set("disks/failed", unusable.clone());
-    // Draining fails if the other disks are full, which must not hide the conditions.
-    while reconcile_chunks(&region).await? {}
-    match unusable {
+    // A drain can take hours, or fail if the other disks are full. Neither may hide the conditions.
+    update_conditions(&region);
+    while reconcile_chunks(&region).await? {
+        update_conditions(&region);
+    }
+    match unusable_disks(&region.shards.disks()) {
         Some(condition) => Err(condition.remedy.into()),
         None => Ok(()),
     }
+}
+
+fn update_conditions(region: &PackRegion) {
+    let cold_failure = region.is_cold_store_failing().then(cold_store_failing);
+    region.conditions.set("cold/unavailable", cold_failure);
+    let disks = region.shards.disks();
+    region.conditions.set("disks/full", out_of_space(&disks));
 }
 
 /// Locates the replicas on the current disks, and returns whether a drain has more replicas to move.

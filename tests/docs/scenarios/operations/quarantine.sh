@@ -42,6 +42,7 @@ add_node us-east-2 us-east-1
 stop_node us-east-3
 has_data before
 atoll verify
+atoll verify --quick
 lose_node us-east-{1,2}
 rm -r data
 

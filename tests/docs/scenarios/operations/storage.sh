@@ -28,7 +28,9 @@ has_data photos
 rm -r /mnt/hdd1/*
 has_data photos
 eventually fails '/mnt/hdd1 +hot +failed' atoll storage status
-prints /mnt/hdd1 atoll status
+prints 'us-east-1 is degraded: an object disk has failed' atoll status
+# The path comes from the region's report, for which the nodes poll each other every two seconds.
+eventually prints /mnt/hdd1 atoll status
 block 'storage adopt'
 eventually prints '/mnt/hdd1 +hot +healthy' atoll storage status
 eventually prints 'survives 2 more node failures' atoll status

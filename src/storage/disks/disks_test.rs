@@ -145,6 +145,24 @@ async fn replicas_follow_added_drained_and_lost_disks() {
 }
 
 #[test]
+fn disk_can_be_replaced_as_soon_as_a_write_finds_it_empty() {
+    let data = TempDir::new().unwrap();
+    let disk = TempDir::new().unwrap();
+    let owner = DiskOwner {
+        node: "n1".to_owned(),
+        data_key: None,
+        has_peers: true,
+    };
+    let disks = Disks::new(data.path(), 0).owned_by(owner);
+    let paths = configured(&[disk.path().to_str().unwrap()]);
+    disks.configure(&paths).unwrap();
+    assert!(permit_adoption(disk.path(), AdoptionMode::IfEmpty).is_err());
+    fs::remove_file(disk.path().join("atoll-disk")).unwrap();
+    assert!(disks.all().pop().unwrap().check_mounted().is_err());
+    permit_adoption(disk.path(), AdoptionMode::IfEmpty).unwrap();
+}
+
+#[test]
 fn empty_data_directory_adopts_only_the_readable_disks_of_its_node() {
     let disk = TempDir::new().unwrap();
     let start = |node: &str, data_key: &str, peers: &[&str]| {

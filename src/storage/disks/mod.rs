@@ -139,6 +139,8 @@ impl DataDisk {
         let Some(Err(reason)) = self.marker.as_ref().map(|marker| marker.verify(&self.path)) else {
             return Ok(());
         };
+        // The operator may replace the disk as soon as the failure is visible.
+        self.status.lock().locked = None;
         self.set_failure(Some(reason.clone()));
         Err(io::Error::other(reason))
     }

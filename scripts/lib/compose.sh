@@ -274,8 +274,10 @@ acknowledged() {
 }
 
 # missing_writes REGION FILE...: prints the acknowledged keys that are missing from the region.
+# Fails if the keys cannot be listed.
 missing_writes() {
-  local region=$1
+  local region=$1 stored
   shift
-  LC_ALL=C comm -23 <(acknowledged "$@") <(in_node "$region-1" keys drill | LC_ALL=C sort)
+  stored=$(in_node "$region-1" keys drill) || return
+  LC_ALL=C comm -23 <(acknowledged "$@") <(LC_ALL=C sort <<<"$stored")
 }

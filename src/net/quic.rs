@@ -237,7 +237,7 @@ impl Network for QuicNetwork {
     }
 
     fn reload_revocations(&self) {
-        // The periodic reload reports an invalid file.
+        // The caller validates the same file, with `NodeCertificates::load`.
         let _ = self.dialer.trust.reload_revocations();
     }
 

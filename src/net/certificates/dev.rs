@@ -53,6 +53,7 @@ fn is_usable(
         CertificateError::Expired { path, .. } | CertificateError::NotYetValid { path, .. } => {
             *path == files.ca
         }
+        CertificateError::InvalidRevocationLine { .. } => true,
         _ => false,
     };
     match NodeCertificates::load(&files, now) {

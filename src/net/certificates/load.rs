@@ -36,6 +36,8 @@ impl NodeCertificates {
     pub fn load(files: &CertificateFiles, now: SystemTime) -> Result<Self, CertificateError> {
         let dir = files.dir();
         let (cas, expired_cas) = load_cas(&files.ca, now, &dir)?;
+        // One invalid line disables all new revocations, and prevents the node from starting.
+        files.revoked()?;
 
         let subject = files.certificate.display().to_string();
         let mut chain = read_certificates(&files.certificate, &dir.issue_command(None))?;

@@ -143,6 +143,18 @@ async fn revoked_node_rejoins_with_new_certificate() {
     // Certificate issue times have a resolution of one second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     run(&["certs", "revoke", &id, "--dir", dir]);
+
+    // An invalid line would disable the revocation, so the reload must fail.
+    let bundle = std::fs::read_to_string(certificates.join("ca.pem")).unwrap();
+    std::fs::write(us.certificates().join("ca.pem"), bundle + "revoked mistyped\n").unwrap();
+    let rejected =
+        tokio::task::block_in_place(|| atoll(&["config", "reload", "--endpoint", &us.url()])).expect(1);
+    assert!(
+        rejected.stderr.contains("invalid revocation line"),
+        "{}",
+        rejected.stderr
+    );
+
     for node in [us, eu] {
         copy(&certificates, node, &["ca.pem"]);
     }

@@ -178,18 +178,19 @@ pub(super) async fn reconcile_chunks(region: &PackRegion) -> Result<bool, Failur
     Ok(changes.is_moving)
 }
 
-/// Returns a warning about the failed and read-only disks. Only the remedy has their paths, because
-/// health probes show the summary without authentication.
+/// Returns a warning about the disks that have failed, are read-only or cannot be drained. Only the
+/// remedy has their paths, because health probes show the summary without authentication.
 fn unusable_disks(disks: &[DiskReport]) -> Option<Condition> {
     let describe = |disk: &DiskReport| {
         let cause = disk.error.as_deref().unwrap_or_default();
         format!("The disk {} is unusable: {cause}.", disk.path)
     };
-    let causes: Vec<String> = disks
-        .iter()
-        .filter(|disk| matches!(disk.state, DiskState::Failed | DiskState::ReadOnly))
-        .map(describe)
-        .collect();
+    let is_unusable = |disk: &&DiskReport| match disk.state {
+        DiskState::Failed | DiskState::ReadOnly => true,
+        DiskState::Draining => disk.error.is_some(),
+        DiskState::Healthy | DiskState::Full | DiskState::Drained => false,
+    };
+    let causes: Vec<String> = disks.iter().filter(is_unusable).map(describe).collect();
     let summary = if disks.iter().any(|disk| disk.state == DiskState::Healthy) {
         "an object disk has failed"
     } else {
@@ -226,4 +227,26 @@ fn out_of_space(disks: &[DiskReport]) -> Option<Condition> {
         summary: "the object disks are full, so uploads and repairs can fail".to_owned(),
         remedy: "Add a disk or a node, or delete objects. See `atoll storage status`.".to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::model::objects::Tier;
+
+    use super::*;
+
+    #[test]
+    fn draining_disk_is_reported_only_if_it_has_an_error() {
+        let draining = |error: Option<&str>| DiskReport {
+            path: "/mnt/hdd1".to_owned(),
+            class: Tier::Hot,
+            state: DiskState::Draining,
+            total_bytes: 0,
+            available_bytes: 0,
+            error: error.map(str::to_owned),
+        };
+        assert!(unusable_disks(&[draining(None)]).is_none());
+        let condition = unusable_disks(&[draining(Some("a write failed"))]).unwrap();
+        assert!(condition.remedy.contains("/mnt/hdd1 is unusable: a write failed"));
+    }
 }

@@ -38,7 +38,7 @@ pub(super) fn open(
     cipher: Option<Arc<Cipher>>,
 ) -> Result<Opened, StoreError> {
     let index = Index::load(disks, store, cipher)?;
-    let newest = scan(&index)?;
+    let newest = scan(&index)?.newest;
     let missing = index.lost_segments();
     if let Some(first) = missing.first() {
         tracing::error!(
@@ -67,14 +67,34 @@ pub(super) fn open(
     })
 }
 
+/// The result of [`scan`].
+pub(super) struct Scanned {
+    /// Highest segment number in use.
+    pub(super) newest: SegmentNumber,
+    /// Whether every directory and file could be inspected. The other segments count as lost.
+    pub(super) is_complete: bool,
+}
+
+struct SegmentFile {
+    disk: Arc<DataDisk>,
+    bytes: u64,
+}
+
+/// The segment files on the readable disks.
+#[derive(Default)]
+struct Listing {
+    files: BTreeMap<SegmentNumber, Vec<SegmentFile>>,
+    has_errors: bool,
+}
+
 /// Records the disk of each segment, and indexes the unindexed records of newly found segments.
-/// Returns the highest segment number in use. Must not run concurrently with a write.
-pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
-    let size = |disk: &DataDisk, number| {
-        fs::metadata(segment::path(&index.directory(disk), number)).map_or(0, |file| file.len())
-    };
+/// Must not run concurrently with a write.
+pub(super) fn scan(index: &Index) -> Result<Scanned, StoreError> {
     let known = index.segments();
-    let mut files = list_files(index);
+    let Listing {
+        mut files,
+        has_errors,
+    } = list_files(index);
     let mut newest = files
         .keys()
         .chain(known.keys())
@@ -82,33 +102,30 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
         .max()
         .unwrap_or_default();
     let mut homes = BTreeMap::new();
-    while let Some((number, mut disks)) = files.pop_first() {
+    while let Some((number, mut copies)) = files.pop_first() {
         let used = known.get(&number);
         let home = index.disk_of(number);
-        disks.sort_by_cached_key(|disk| {
-            let is_home = home.as_ref().is_some_and(|home| Arc::ptr_eq(home, disk));
-            let bytes = size(disk, number);
-            (
-                is_home,
-                used.is_some_and(|used| used.end == bytes && used.chunks > 0),
-                bytes,
-            )
+        copies.sort_by_key(|file| {
+            let is_home = home.as_ref().is_some_and(|home| Arc::ptr_eq(home, &file.disk));
+            let matches_index = used.is_some_and(|used| used.end == file.bytes && used.chunks > 0);
+            (is_home, matches_index, file.bytes)
         });
-        let Some(disk) = disks.pop() else { continue };
-        for other in disks {
-            let directory = index.directory(&other);
-            if size(&other, number) <= SegmentHeader::BYTES as u64 {
+        let Some(SegmentFile { disk, bytes }) = copies.pop() else {
+            continue;
+        };
+        for other in copies {
+            let directory = index.directory(&other.disk);
+            if other.bytes <= SegmentHeader::BYTES as u64 {
                 // A failed attempt to create the segment has left a file without records.
                 let _ = fs::remove_file(segment::path(&directory, number));
             } else if let Err(error) = renumber(&directory, number, SegmentNumber(newest.0 + 1)) {
-                other.on_write_error(&error);
+                other.disk.on_write_error(&error);
             } else {
                 newest.0 += 1;
                 files.insert(newest, vec![other]);
             }
         }
         let path = segment::path(&index.directory(&disk), number);
-        let bytes = size(&disk, number);
         let is_empty = bytes <= SegmentHeader::BYTES as u64 && number < newest;
         if used.is_none() && (is_empty || index.is_deleted(number, bytes)?) {
             match fs::remove_file(&path) {
@@ -130,23 +147,38 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
         homes.insert(number, disk);
     }
     index.set_disks(homes);
-    Ok(newest)
+    Ok(Scanned {
+        newest,
+        is_complete: !has_errors,
+    })
 }
 
-/// Returns the disks that have a file for each segment number.
-fn list_files(index: &Index) -> BTreeMap<SegmentNumber, Vec<Arc<DataDisk>>> {
-    let mut files: BTreeMap<SegmentNumber, Vec<Arc<DataDisk>>> = BTreeMap::new();
+fn list_files(index: &Index) -> Listing {
+    let mut listing = Listing::default();
     for disk in index.disks.readable() {
         let directory = index.directory(&disk);
+        let mut failure = None;
         let numbers = segment::numbers(&directory).unwrap_or_else(|error| {
-            tracing::error!(directory = %directory.display(), %error, "cannot list the chunk segments");
+            failure = Some(error);
             [].into()
         });
         for number in numbers {
-            files.entry(number).or_default().push(Arc::clone(&disk));
+            // The number is in use even if the file's size is unknown.
+            let copies = listing.files.entry(number).or_default();
+            match fs::metadata(segment::path(&directory, number)) {
+                Ok(file) => copies.push(SegmentFile {
+                    disk: Arc::clone(&disk),
+                    bytes: file.len(),
+                }),
+                Err(error) => failure = Some(error),
+            }
+        }
+        if let Some(error) = failure {
+            tracing::error!(directory = %directory.display(), %error, "cannot list all chunk segments; check the disk");
+            listing.has_errors = true;
         }
     }
-    files
+    listing
 }
 
 /// Gives a segment an unused number, because another disk has a segment with the same number.

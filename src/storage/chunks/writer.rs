@@ -51,7 +51,7 @@ pub(super) struct SegmentWriter {
     pub(super) removing: Vec<ChunkId>,
     /// The segments that were lost at the last scan.
     pub(super) lost: BTreeSet<SegmentNumber>,
-    /// The segment directories and their modification times at the last scan.
+    /// The segment directories and their modification times at the last scan, if it was complete.
     pub(super) scanned: Vec<(PathBuf, Option<SystemTime>)>,
     /// The newest segment at the last scan. A directory can be created and deleted between two scans.
     pub(super) scanned_newest: SegmentNumber,
@@ -216,8 +216,14 @@ impl SegmentWriter {
             return Ok(false);
         }
         self.recover()?;
-        self.appender.newest = self.appender.newest.max(recovery::scan(&index)?);
-        self.scanned = directories;
+        let scanned = recovery::scan(&index)?;
+        self.appender.newest = self.appender.newest.max(scanned.newest);
+        // An I/O error can be transient, so the next call repeats an incomplete scan.
+        self.scanned = if scanned.is_complete {
+            directories
+        } else {
+            Vec::new()
+        };
         self.scanned_newest = self.appender.newest;
         let lost = index.lost_segments();
         self.appender.idle.retain(|open| !lost.contains(&open.number));

@@ -98,6 +98,55 @@ async fn corrupt_and_undecodable_segments_leave_a_draining_disk() {
 }
 
 #[tokio::test]
+async fn disk_that_cannot_be_listed_is_not_drained() {
+    let data = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a-", "b"]);
+    let path = data.path().join("a");
+    // A loop of links fails even for root.
+    symlink(CHUNKS_DIRECTORY, path.join(CHUNKS_DIRECTORY)).unwrap();
+    disks.check().await;
+    assert_eq!(states(&disks), [DiskState::Draining, DiskState::Healthy]);
+    assert!(disks.reports()[0].error.as_ref().unwrap().contains("cannot list"));
+    let error = disks.configure(&configured(&["b"])).unwrap_err();
+    assert!(matches!(error, DiskError::NotDrained(_)), "{error}");
+    let error = permit_adoption(&path, AdoptionMode::IfEmpty).unwrap_err();
+    assert!(error.to_string().contains("cannot list"), "{error}");
+
+    fs::remove_file(path.join(CHUNKS_DIRECTORY)).unwrap();
+    disks.check().await;
+    assert_eq!(states(&disks), [DiskState::Drained, DiskState::Healthy]);
+    assert_eq!(disks.reports()[0].error, None);
+}
+
+#[tokio::test]
+async fn segment_survives_a_transient_error_during_a_scan() {
+    let data = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a"]);
+    let open = || {
+        let clock = Arc::new(SystemClock::default());
+        FileChunks::open(disks.clone(), Arc::new(MemoryStore::new()), None, clock).unwrap()
+    };
+    let id = open().put(Bytes::from("kept").into()).await.unwrap();
+
+    // A link makes the segment inaccessible without changing its directory afterward.
+    let segment = data
+        .path()
+        .join("a")
+        .join(CHUNKS_DIRECTORY)
+        .join("0000000001.segment");
+    let (hidden, target) = (data.path().join("hidden"), data.path().join("target"));
+    fs::rename(&segment, &hidden).unwrap();
+    symlink(&target, &segment).unwrap();
+    let chunks = open();
+    chunks.put(Bytes::from("newer").into()).await.unwrap();
+    chunks.reconcile_disks().await.unwrap();
+
+    fs::rename(&hidden, &target).unwrap();
+    chunks.reconcile_disks().await.unwrap();
+    assert_eq!(chunks.get(id).await.unwrap().unwrap(), "kept");
+}
+
+#[tokio::test]
 async fn directory_that_existed_only_between_two_scans_is_lost() {
     let data = TempDir::new().unwrap();
     let disks = disks_in(&data, &["a"]);

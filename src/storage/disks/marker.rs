@@ -97,7 +97,7 @@ pub fn permit_adoption(disk: &Path, mode: AdoptionMode) -> Result<(), DiskError>
         reason,
     };
     let _lock = lock(disk).map_err(unusable)?;
-    if mode == AdoptionMode::IfEmpty && has_object_data(disk) {
+    if mode == AdoptionMode::IfEmpty && has_object_data(disk).map_err(|error| unusable(error.to_string()))? {
         let node = owner_line(disk, OwnerLine::Node).unwrap_or_else(|| "an unknown node".to_owned());
         return Err(unusable(format!(
             "it has object data of {node}: pass --force if that node's data directory is lost"
@@ -105,6 +105,11 @@ pub fn permit_adoption(disk: &Path, mode: AdoptionMode) -> Result<(), DiskError>
     }
     write_atomically(disk, MARKER_FILE, &[])
         .map_err(|error| unusable(format!("cannot write its marker file: {error}")))
+}
+
+/// Returns `false` only if the disk is known to have no object data.
+fn may_have_object_data(disk: &Path) -> bool {
+    has_object_data(disk).unwrap_or(true)
 }
 
 /// Error for a list of disks that a node cannot use.
@@ -176,7 +181,9 @@ impl Marker {
         };
         let is_replacement = match fs::metadata(disk.join(MARKER_FILE)) {
             Ok(marker) => marker.len() == 0,
-            Err(_) => self.volume.is_some() && mount_point(disk) == self.volume && !has_object_data(disk),
+            Err(_) => {
+                self.volume.is_some() && mount_point(disk) == self.volume && !may_have_object_data(disk)
+            }
         };
         if !is_replacement {
             return Err(reason);
@@ -234,7 +241,7 @@ impl Marker {
     pub(super) fn check_key(&self, disk: &Path) -> Result<(), String> {
         let stored = owner_line(disk, OwnerLine::DataKey);
         let differs = |owner: &DiskOwner| stored.is_some() && stored != owner.data_key;
-        if self.node.as_ref().is_some_and(differs) && has_object_data(disk) {
+        if self.node.as_ref().is_some_and(differs) && may_have_object_data(disk) {
             return Err(
                 "its data is encrypted with another data key: to adopt the disk, list it when a \
                         node with the same [encryption] settings first starts"
@@ -399,7 +406,7 @@ impl DiskRegistry {
         for (path, marker) in self.markers() {
             let is_removed = path.canonicalize().is_ok_and(|path| !kept.contains(&path));
             let is_own = marker.verify(&path).is_ok() && marker.original_directory(&path).is_none();
-            if is_removed && is_own && has_object_data(&path) {
+            if is_removed && is_own && may_have_object_data(&path) {
                 return Err(DiskError::NotDrained(path));
             }
         }
@@ -445,7 +452,7 @@ impl DiskRegistry {
         match fs::metadata(path.join(MARKER_FILE)).map(|file| file.len()) {
             Ok(1..) if has_peers => marker.adopt_former(&path)?,
             Ok(1..) => marker.verify(&path)?,
-            Err(_) if has_object_data(&path) => {
+            Err(_) if has_object_data(&path).map_err(|error| error.to_string())? => {
                 return Err(format!(
                     "it has object data of an unknown data directory: {}",
                     adoption_advice(&path)

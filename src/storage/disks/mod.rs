@@ -64,6 +64,8 @@ struct Status {
     is_draining: bool,
     /// Whether a draining disk had no object data at the last check.
     is_empty: bool,
+    /// The reason why the last check could not determine whether a draining disk is empty.
+    list_error: Option<String>,
     space: Option<DiskSpace>,
     /// The reason why the disk cannot be used at all.
     failure: Option<String>,
@@ -246,8 +248,10 @@ impl DataDisk {
         }
         // A disk whose space cannot be measured keeps its last reading.
         let _ = self.measure();
-        let is_empty = self.is_draining() && !has_object_data(&self.path);
-        self.status.lock().is_empty = is_empty;
+        let has_data = self.is_draining().then(|| has_object_data(&self.path));
+        let mut status = self.status.lock();
+        status.is_empty = matches!(has_data, Some(Ok(false)));
+        status.list_error = has_data.and_then(Result::err).map(|error| error.to_string());
     }
 
     fn report(&self) -> DiskReport {
@@ -269,31 +273,47 @@ impl DataDisk {
         } else {
             DiskState::Healthy
         };
+        let errors = [&status.failure, &status.list_error, &status.write_error];
         DiskReport {
             path: self.path.display().to_string(),
             class: status.class,
             state,
             total_bytes: space.map_or(0, |space| space.total_bytes),
             available_bytes,
-            error: status.failure.clone().or_else(|| status.write_error.clone()),
+            error: errors.into_iter().flatten().next().cloned(),
         }
     }
 }
 
-/// Returns whether any engine has a segment or a shard below `root`.
-fn has_object_data(root: &Path) -> bool {
-    let entries = |path: &Path| {
-        fs::read_dir(path)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-    };
-    let mut engines = entries(&root.join(PLACEMENTS_DIRECTORY)).chain([root.to_owned()]);
-    engines.any(|engine| {
-        let has_shards = |name| entries(&engine.join(name)).any(|bucket| entries(&bucket).next().is_some());
-        entries(&engine.join(CHUNKS_DIRECTORY)).next().is_some()
-            || SHARD_DIRECTORIES.into_iter().any(has_shards)
+/// Returns whether any engine has a segment or a shard below `root`. Fails if a directory that could
+/// hold such data cannot be listed.
+fn has_object_data(root: &Path) -> io::Result<bool> {
+    let mut engines = vec![root.to_owned()];
+    engines.extend(list_directory(&root.join(PLACEMENTS_DIRECTORY), usize::MAX)?);
+    for engine in engines {
+        let mut directories = vec![engine.join(CHUNKS_DIRECTORY)];
+        for name in SHARD_DIRECTORIES {
+            directories.extend(list_directory(&engine.join(name), usize::MAX)?);
+        }
+        for directory in directories {
+            if !list_directory(&directory, 1)?.is_empty() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Returns up to `limit` entries of a directory, or none if `path` is not a directory.
+fn list_directory(path: &Path, limit: usize) -> io::Result<Vec<PathBuf>> {
+    let listed =
+        fs::read_dir(path).and_then(|entries| entries.take(limit).map(|entry| Ok(entry?.path())).collect());
+    listed.or_else(|error| match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(Vec::new()),
+        kind => Err(io::Error::new(
+            kind,
+            format!("cannot list {}: {error}", path.display()),
+        )),
     })
 }
 

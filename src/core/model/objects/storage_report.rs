@@ -34,7 +34,7 @@ pub struct DiskReport {
     /// Size of the file system that contains the directory.
     pub total_bytes: u64,
     pub available_bytes: u64,
-    /// The cause of the state `ReadOnly` or `Failed`, with advice.
+    /// The cause of the state `ReadOnly` or `Failed`, with advice, or the error that blocks a drain.
     pub error: Option<String>,
 }
 

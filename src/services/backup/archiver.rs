@@ -33,7 +33,7 @@ use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWr
 use crate::backup::repair::{start_verification, verify_interval_min};
 use crate::backup::service::BackupService;
 use crate::backup::snapshots;
-use crate::backup::storing::{ChunkCopy, StoredReferences};
+use crate::backup::storing::{ChunkCopy, MISSING_MAX, StoredReferences};
 use crate::backup::target::Target;
 use crate::backup::task::unexpected_outcome;
 use crate::cdc::RegionLog;
@@ -48,7 +48,7 @@ const LOAD_SLICE: Duration = Duration::from_secs(10);
 /// The partitions of which a round takes new snapshots.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Snapshots {
-    /// Those whose log has a gap.
+    /// Those whose log has a gap, or whose unlisted missing chunks may be available again.
     Required,
     /// Also those whose snapshot has reached the configured age.
     Due,
@@ -63,6 +63,9 @@ pub(super) struct Archiver {
     pub(super) writer: ManifestWriter,
     pub(super) index: ChunkIndex,
     pub(super) delegates: Delegates,
+    /// The partitions for which a missing chunk did not fit in the header since their last snapshot
+    /// started.
+    pub(super) overflowed: BTreeSet<PartitionId>,
     /// Whether the stored consumer is behind the manifest.
     is_consumer_stale: bool,
     /// The start of the previous round, or the time at which the backup was opened.
@@ -174,6 +177,7 @@ impl Archiver {
             writer,
             index: ChunkIndex::new(config.name),
             delegates: Delegates::new(config.name, backups),
+            overflowed: BTreeSet::new(),
             is_consumer_stale: true,
             round_started_at: Instant::now(),
         };
@@ -261,6 +265,7 @@ impl Archiver {
         self.writer.reserve_space().await?;
         self.archive_and_load_index(progress).await?;
         let mut due = self.writer.header().needs_snapshot.clone();
+        due.extend(self.overflows_to_retry());
         let mut archived_at = Instant::now();
         due.extend(
             self.snapshot_times()
@@ -420,7 +425,19 @@ impl Archiver {
             .rev()
             .take(count)
             .map(|(chunk, _)| *chunk)
+            .filter(|chunk| !chunk.is_overflow())
             .collect()
+    }
+
+    /// Returns the partitions with an overflow entry, once half of the listed chunks have returned.
+    /// An earlier snapshot would probably fail to read the other chunks too.
+    fn overflows_to_retry(&self) -> Vec<PartitionId> {
+        let missing = self.writer.header().missing_chunks.iter().map(|(chunk, _)| chunk);
+        let (overflows, listed): (Vec<&Reference>, Vec<_>) = missing.partition(|chunk| chunk.is_overflow());
+        if listed.len() > MISSING_MAX / 2 {
+            return Vec::new();
+        }
+        overflows.iter().map(|overflow| overflow.partition).collect()
     }
 
     async fn commit_log(

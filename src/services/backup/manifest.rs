@@ -14,6 +14,7 @@ use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::cluster::placement::PlacementId;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{BackupName, ClusterName, PartitionCount, PartitionId, ReplicaId};
+use atoll_core::model::objects::ChunkOwner;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind, Timeline};
@@ -56,6 +57,22 @@ pub struct Reference {
     pub(super) is_manifest: bool,
 }
 
+impl Reference {
+    /// Returns the entry of [`Header::missing_chunks`] that stands for all missing chunks of
+    /// `partition` that did not fit. No chunk has its address. Only a snapshot finds those chunks.
+    pub(super) fn overflow(partition: PartitionId) -> Self {
+        Self {
+            partition,
+            id: ChunkId::lower_bound(ChunkOwner::default()),
+            is_manifest: false,
+        }
+    }
+
+    pub(super) fn is_overflow(&self) -> bool {
+        *self == Self::overflow(self.partition)
+    }
+}
+
 /// The state of a backup, other than its list of batches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
@@ -72,7 +89,8 @@ pub struct Header {
     pub(super) cursor: Cursor,
     /// Partitions whose log cannot be archived until they have a new snapshot.
     pub needs_snapshot: BTreeSet<PartitionId>,
-    /// Chunks that no reachable node had, with the time of the first attempt to read them.
+    /// Chunks that no reachable node had, with the time of the first attempt to read them. The list is
+    /// bounded, and has one overflow entry for each partition that is missing further chunks.
     pub missing_chunks: Vec<(Reference, WallTime)>,
     /// Whether batches were removed since unreferenced chunks were last collected.
     pub(super) needs_sweep: bool,

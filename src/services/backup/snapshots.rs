@@ -15,7 +15,6 @@ use crate::backup::error::BackupError;
 use crate::backup::manifest::Reference;
 use crate::backup::sessions::SessionRequest;
 use crate::backup::sharded_set::HASHES_PER_REQUEST;
-use crate::backup::storing::MISSING_MAX;
 use crate::backup::task::{BackupTaskOutcome, Work, unexpected_outcome};
 use crate::jobs::JobProgressTracker;
 
@@ -113,6 +112,7 @@ pub(super) async fn take(
 ) -> Result<Vec<PartitionId>, BackupError> {
     let mut running = Vec::new();
     for (node, partition) in assigned {
+        archiver.overflowed.remove(&partition);
         let obsolete = match selection {
             Snapshots::All => missing_chunks_to_recheck(archiver, partition),
             Snapshots::Required | Snapshots::Due => BTreeSet::new(),
@@ -154,10 +154,7 @@ pub(super) async fn take(
                 Ok(SnapshotStatus::Sealed(batch, vector)) => {
                     progress.add_bytes(batch.bytes);
                     archiver.add_snapshot(batch, &vector)?;
-                    archiver.writer.header_mut().missing_chunks.retain(|(chunk, _)| {
-                        chunk.partition != snapshot.partition
-                            || !snapshot.obsolete.contains(&ChunkHash::from(chunk.id))
-                    });
+                    remove_resolved_entries(archiver, &snapshot);
                     finished.push(snapshot.partition);
                 }
                 Err(error) => {
@@ -179,16 +176,24 @@ pub(super) async fn take(
 }
 
 /// Returns a partition's missing chunks, which may belong to deleted objects.
-fn missing_chunks_to_recheck(archiver: &mut Archiver, partition: PartitionId) -> BTreeSet<ChunkHash> {
-    let missing = &mut archiver.writer.header_mut().missing_chunks;
-    // A full list could not report that the snapshot is missing other chunks.
-    if missing.len() >= MISSING_MAX
-        && let Some(index) = missing.iter().position(|(chunk, _)| chunk.partition == partition)
-    {
-        missing.remove(index);
-    }
+fn missing_chunks_to_recheck(archiver: &Archiver, partition: PartitionId) -> BTreeSet<ChunkHash> {
+    let missing = &archiver.writer.header().missing_chunks;
     let chunks = missing.iter().filter(|(chunk, _)| chunk.partition == partition);
     chunks.map(|(chunk, _)| chunk.id.into()).collect()
+}
+
+/// Removes the entries for missing chunks that a finished snapshot has made unnecessary.
+fn remove_resolved_entries(archiver: &mut Archiver, snapshot: &RunningSnapshot) {
+    let has_overflowed = archiver.overflowed.contains(&snapshot.partition);
+    let is_resolved = |chunk: &Reference| {
+        if chunk.is_overflow() {
+            !has_overflowed
+        } else {
+            snapshot.obsolete.contains(&ChunkHash::from(chunk.id))
+        }
+    };
+    let missing = &mut archiver.writer.header_mut().missing_chunks;
+    missing.retain(|(chunk, _)| chunk.partition != snapshot.partition || !is_resolved(chunk));
 }
 
 /// Excludes the nodes that have caused snapshots to fail. Fails if the writer is one of them.

@@ -17,7 +17,7 @@ use crate::backup::scan::Scan;
 use crate::backup::snapshot_copy::listed_in;
 use crate::jobs::JobProgressTracker;
 
-/// Maximum number of missing chunks that are retried. The next snapshot retries all others.
+/// Maximum number of missing chunks that are retried one by one. See [`Reference::overflow`].
 pub(super) const MISSING_MAX: usize = 4096;
 
 #[derive(Default)]
@@ -175,8 +175,14 @@ impl<'a> ChunkCopy<'a> {
         self.failed.insert(chunk.id.into());
         let writer = &mut self.archiver.writer;
         let missing = &mut writer.manifest.header.missing_chunks;
-        if missing.len() < MISSING_MAX && missing.iter().all(|(other, _)| *other != chunk) {
-            missing.push((chunk, writer.clock.latest_time()));
+        let is_listed = |entry| missing.iter().any(|(other, _)| *other == entry);
+        let mut entry = chunk;
+        if missing.len() >= MISSING_MAX && !is_listed(chunk) {
+            entry = Reference::overflow(chunk.partition);
+            self.archiver.overflowed.insert(chunk.partition);
+        }
+        if !is_listed(entry) {
+            missing.push((entry, writer.clock.latest_time()));
         }
     }
 }

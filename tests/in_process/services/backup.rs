@@ -7,6 +7,8 @@ use std::time::Duration;
 use atoll_core::model::ids::Incarnation;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::format_wall_time;
+use atoll_storage::ChunkMemory;
+use futures_util::{StreamExt as _, stream};
 use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
 use tokio::time::sleep;
@@ -493,6 +495,57 @@ async fn backup_fails_while_its_mount_is_missing_and_then_continues() {
     run(node, &format!("restore?namespace=photos&at={at}")).await;
     assert!(has_object(node, "k", "first").await);
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "uploads more objects than a backup can list as missing"]
+async fn backup_stays_at_risk_until_it_has_every_missing_chunk() {
+    const OBJECTS: usize = 4500;
+    let target = tempdir().unwrap();
+    let volume = tempdir().unwrap();
+    let unmounted = volume.path().join("backup");
+    let builder = |options| {
+        TestCluster::builder()
+            .region("us", 1)
+            .partitions(4)
+            .tables(&table(&target, options))
+    };
+    let mut cluster = builder("region = 'us'\ninterval_ms = 100")
+        .start_with_bucket()
+        .await;
+    run(&cluster[0], "create").await;
+
+    // The objects are not archived before their data becomes unavailable.
+    cluster.stop_node("us-1").await;
+    fs::rename(target.path(), &unmounted).unwrap();
+    cluster.start_nodes(&["us-1"]).await;
+    let node = &cluster[0];
+    let upload = async |number| {
+        let body = content(&format!("{number}"), 5000);
+        node.s3(&format!("PUT /photos/{number}"), &[], &body)
+            .await
+            .expect(200);
+    };
+    stream::iter(0..OBJECTS).for_each_concurrent(16, upload).await;
+    let chunks = &cluster.disk("us-1").chunks;
+    assert!(chunks.ids().len() >= OBJECTS);
+    let saved = ChunkMemory::default();
+    saved.copy_from(chunks);
+    chunks.clear();
+    fs::rename(&unmounted, target.path()).unwrap();
+    until(async || {
+        status_text(node)
+            .await
+            .contains("backup main is missing object data")
+    })
+    .await;
+
+    chunks.copy_from(&saved);
+    run(node, "create").await;
+    cluster.stop().await;
+    let clone = builder(READER).start().await;
+    run(&clone[0], "restore?all=true").await;
+    clone.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -48,8 +48,21 @@ pub(super) async fn check_current(
             .configs
             .iter()
             .any(|other| other.target.location == location);
-        if !is_configured && is_successor(backups, &config.target, manifest, &location).await {
-            return Err(outdated(&format!("but the backup at {location} is newer")));
+        if is_configured {
+            continue;
+        }
+        match is_successor(backups, &config.target, manifest, &location).await {
+            Ok(false) => {}
+            Ok(true) => return Err(outdated(&format!("but the backup at {location} is newer"))),
+            Err(error) if has_similar_name(&location, &config.target) => {
+                return Err(outdated(&format!(
+                    "but {location} may be newer and cannot be read ({error})"
+                )));
+            }
+            // An unrelated directory, such as lost+found, must not prevent a recovery.
+            Err(error) => progress.warn(&format!(
+                "could not check whether {location} is a newer backup: {error}"
+            )),
         }
     }
     // A placement waits for the restore of the global data, which can take days.
@@ -103,19 +116,29 @@ async fn is_successor(
     source: &BackupTarget,
     manifest: &Manifest,
     location: &BackupLocation,
-) -> bool {
-    let Ok(target) = open_at(backups, source, location.clone()).await else {
-        return false;
-    };
+) -> Result<bool, BackupError> {
     let subject = |of: &Manifest| (of.header.cluster, of.header.placement.map(|id| id.name));
-    let has_similar_name = location.to_string().starts_with(&source.location.to_string());
-    let newest = match Manifest::load(&target).await {
-        Ok(other) if subject(&other) == subject(manifest) => other.newest_time(),
-        Err(BackupError::WrongKey { .. }) if has_similar_name => {
-            let root = target.store.head(&ROOT.into()).await.ok();
-            root.map(|root| WallTime::from_millis(root.last_modified.timestamp_millis().unsigned_abs()))
+    let loading = async {
+        let target = open_at(backups, source, location.clone()).await?;
+        match Manifest::load(&target).await {
+            Ok(other) if subject(&other) == subject(manifest) => Ok(other.newest_time()),
+            Err(BackupError::WrongKey { .. }) if has_similar_name(location, source) => {
+                let root = target.store.head(&ROOT.into()).await;
+                let root = root.map_err(|error| BackupError::access("read", location, &error))?;
+                let modified_ms = root.last_modified.timestamp_millis().unsigned_abs();
+                Ok(Some(WallTime::from_millis(modified_ms)))
+            }
+            Ok(_) | Err(BackupError::WrongKey { .. }) => Ok(None),
+            Err(error) => Err(error),
         }
-        _ => None,
     };
-    newest > manifest.newest_time()
+    match loading.await {
+        Err(BackupError::NoBackup(_)) => Ok(false),
+        newest => Ok(newest? > manifest.newest_time()),
+    }
+}
+
+/// Returns whether `location` is named like the targets that a recovery derives from `source`.
+fn has_similar_name(location: &BackupLocation, source: &BackupTarget) -> bool {
+    location.to_string().starts_with(&source.location.to_string())
 }

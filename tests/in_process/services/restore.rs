@@ -426,7 +426,15 @@ async fn recovery_cluster_stays_closed_and_rejects_an_outdated_backup() {
             .await;
         response.problem_containing(503, "unavailable", "has not been restored");
     }
-    drop(new);
+    // An unreadable backup prevents the restore only if its name resembles that of the source.
+    for file in ["manifest", "manifest.copy"] {
+        flip_bit(&new.path().join(file));
+    }
+    run(node, "restore?all=true&dry_run=true").await;
+    let renamed = format!("{}-2", old.path().display());
+    fs::rename(new.path(), &renamed).unwrap();
+    assert_fails(node, "restore?all=true", "may be newer and cannot be read").await;
+    fs::remove_dir_all(renamed).unwrap();
     run(node, "restore?all=true&dry_run=true").await;
 
     let opened = open(&old).await;

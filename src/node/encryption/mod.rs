@@ -8,6 +8,7 @@ mod files;
 mod root_key;
 mod vault;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -309,9 +310,14 @@ impl ActiveDataKey {
             if mode == RewrapMode::Always {
                 return self.store(wrapped).await;
             }
-            // The key in memory replaces a file that was deleted or corrupted.
-            let Ok(Some(stored)) = DataKeyFile::read(self.files.as_ref(), &self.path).await else {
-                return self.store(wrapped).await;
+            let stored = match DataKeyFile::read(self.files.as_ref(), &self.path).await {
+                Ok(Some(stored)) => stored,
+                // The file may be intact, so the root key cannot be checked against it now.
+                Err(KeyError::Read(path, error)) if error.kind() != io::ErrorKind::InvalidData => {
+                    return Err(KeyError::Read(path, error));
+                }
+                // The key in memory replaces a file that was deleted or corrupted.
+                Ok(None) | Err(_) => return self.store(wrapped).await,
             };
             // A canceled check may have replaced the file.
             self.status.lock().root_key.clone_from(&stored.wrapped.root_key);

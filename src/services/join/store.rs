@@ -226,7 +226,7 @@ impl SharedStore {
     fn revoke_replaced_nodes(&self, document: &Document) -> io::Result<()> {
         for node in document.names.keys() {
             if let Some(cutoff) = document.revoked_before(*node)
-                && self.certificates.ca_certificate().exists()
+                && self.certificates.ca_certificate().try_exists()?
             {
                 self.certificates
                     .revoke(&node.to_string(), cutoff)

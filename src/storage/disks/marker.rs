@@ -46,12 +46,15 @@ enum OwnerLine {
     DataDirectory,
 }
 
+impl OwnerLine {
+    fn find_in(self, text: &str) -> Option<String> {
+        let line = text.lines().nth(self as usize)?;
+        (!line.is_empty()).then(|| line.to_owned())
+    }
+}
+
 fn owner_line(disk: &Path, line: OwnerLine) -> Option<String> {
-    let text = fs::read_to_string(disk.join(OWNER_FILE)).ok()?;
-    text.lines()
-        .nth(line as usize)
-        .filter(|line| !line.is_empty())
-        .map(str::to_owned)
+    line.find_in(&fs::read_to_string(disk.join(OWNER_FILE)).ok()?)
 }
 
 /// Returns the advice for a disk that is not adopted automatically.
@@ -239,7 +242,14 @@ impl Marker {
 
     /// Rejects a disk whose data this node cannot decrypt.
     pub(super) fn check_key(&self, disk: &Path) -> Result<(), String> {
-        let stored = owner_line(disk, OwnerLine::DataKey);
+        let text = match fs::read(disk.join(OWNER_FILE)) {
+            // Without this check, `label` could replace the last copy of the disk's data key.
+            Err(error) if error.kind() != ErrorKind::NotFound && may_have_object_data(disk) => {
+                return Err(format!("cannot read its file {OWNER_FILE}: {error}"));
+            }
+            read => String::from_utf8(read.unwrap_or_default()).unwrap_or_default(),
+        };
+        let stored = OwnerLine::DataKey.find_in(&text);
         let differs = |owner: &DiskOwner| stored.is_some() && stored != owner.data_key;
         if self.node.as_ref().is_some_and(differs) && may_have_object_data(disk) {
             return Err(

@@ -31,7 +31,7 @@ pub(crate) struct ShardSweep<'a> {
 }
 
 impl<'a> ShardSweep<'a> {
-    /// Scans all shards. A failure for one shard does not end the scan.
+    /// Scans all shards. A failure for one shard or one bucket does not end the scan.
     pub(crate) async fn run(orphans: &'a Orphans<'a>) -> Result<(), RequestError> {
         let buckets: BTreeSet<u8> = (0..=u8::MAX).collect();
         Box::pin(Self::run_within(orphans, &buckets, &mut BTreeSet::new())).await
@@ -55,7 +55,10 @@ impl<'a> ShardSweep<'a> {
         let mut result = Ok(());
         for bucket in listed {
             sweep.inventory = None;
-            let mut ids = orphans.region.shards.list(bucket).await.map_err(unavailable)?;
+            let mut ids = orphans.region.shards.list(bucket).await.unwrap_or_else(|error| {
+                result = Err(unavailable(error));
+                Vec::new()
+            });
             ids.retain(|id| buckets.contains(&bucket) || held.contains(&id.pack));
             for (id, pack) in look_up_shards(orphans.region, ids).await? {
                 if let Some(pack) = pack {

@@ -84,7 +84,7 @@ pub trait ShardStore: Send + Sync + 'static {
     /// incomplete shards.
     ///
     /// # Errors
-    /// Fails if the runtime is shutting down. Unreadable disks are skipped.
+    /// Fails if the bucket's directory cannot be listed on some disk. Failed disks are skipped.
     async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError>;
 
     /// Rewrites a shard of `len` bytes if it is on a draining disk, on a disk of the wrong class,

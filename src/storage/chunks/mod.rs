@@ -154,6 +154,7 @@ impl FileChunks {
             lost: index.lost_segments(),
             scanned: Vec::new(),
             scanned_newest: SegmentNumber::default(),
+            scan_failure: opened.scan_failure,
         };
         let spawned = spawn_thread("chunks", move || writer.run());
         let (thread, exit) = spawned.map_err(|error| store_error(&dir, &error))?;
@@ -564,6 +565,9 @@ impl ChunkStore for FileChunks {
         let has_lost_chunks = self.run(SegmentWriter::rescan).await?;
         // A loss is reported first, because moving chunks may fail.
         let is_moving = !has_lost_chunks && self.drain_some().await?;
+        if !has_lost_chunks && !is_moving {
+            self.run(|writer| writer.check_scan()).await?;
+        }
         Ok(DiskChanges {
             has_lost_chunks,
             is_moving,

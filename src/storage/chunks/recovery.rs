@@ -30,6 +30,8 @@ pub(super) struct Opened {
     pub(super) newest: SegmentNumber,
     /// The newest segment of each disk, if it can be appended to.
     pub(super) segments: Vec<OpenSegment>,
+    /// See [`Scanned::failure`].
+    pub(super) scan_failure: Option<StoreError>,
 }
 
 pub(super) fn open(
@@ -38,7 +40,7 @@ pub(super) fn open(
     cipher: Option<Arc<Cipher>>,
 ) -> Result<Opened, StoreError> {
     let index = Index::load(disks, store, cipher)?;
-    let newest = scan(&index)?.newest;
+    let Scanned { newest, failure } = scan(&index)?;
     let missing = index.lost_segments();
     if let Some(first) = missing.first() {
         tracing::error!(
@@ -64,6 +66,7 @@ pub(super) fn open(
         index,
         newest,
         segments,
+        scan_failure: failure,
     })
 }
 
@@ -71,8 +74,8 @@ pub(super) fn open(
 pub(super) struct Scanned {
     /// Highest segment number in use.
     pub(super) newest: SegmentNumber,
-    /// Whether every directory and file could be inspected. The other segments count as lost.
-    pub(super) is_complete: bool,
+    /// The last error in reading a directory or a file. The affected segments count as lost.
+    pub(super) failure: Option<StoreError>,
 }
 
 struct SegmentFile {
@@ -84,7 +87,7 @@ struct SegmentFile {
 #[derive(Default)]
 struct Listing {
     files: BTreeMap<SegmentNumber, Vec<SegmentFile>>,
-    has_errors: bool,
+    failure: Option<StoreError>,
 }
 
 /// Records the disk of each segment, and indexes the unindexed records of newly found segments.
@@ -93,7 +96,7 @@ pub(super) fn scan(index: &Index) -> Result<Scanned, StoreError> {
     let known = index.segments();
     let Listing {
         mut files,
-        has_errors,
+        mut failure,
     } = list_files(index);
     let mut newest = files
         .keys()
@@ -139,6 +142,7 @@ pub(super) fn scan(index: &Index) -> Result<Scanned, StoreError> {
             match replay_segment(index, &path, number) {
                 Err(StoreError::Engine { path: file, detail }) if file == path => {
                     tracing::error!(file = %file.display(), detail, "skipping an unreadable chunk segment; check the disk");
+                    failure = Some(StoreError::Engine { path: file, detail });
                     continue;
                 }
                 replayed => replayed?,
@@ -147,10 +151,7 @@ pub(super) fn scan(index: &Index) -> Result<Scanned, StoreError> {
         homes.insert(number, disk);
     }
     index.set_disks(homes);
-    Ok(Scanned {
-        newest,
-        is_complete: !has_errors,
-    })
+    Ok(Scanned { newest, failure })
 }
 
 fn list_files(index: &Index) -> Listing {
@@ -175,7 +176,7 @@ fn list_files(index: &Index) -> Listing {
         }
         if let Some(error) = failure {
             tracing::error!(directory = %directory.display(), %error, "cannot list all chunk segments; check the disk");
-            listing.has_errors = true;
+            listing.failure = Some(store_error(&directory, &error));
         }
     }
     listing

@@ -79,8 +79,15 @@ impl OpenSegment {
     pub(super) fn create(disk: Arc<DataDisk>, dir: &Path, number: SegmentNumber) -> io::Result<Self> {
         disk.check_mounted()?;
         fs::create_dir_all(dir)?;
-        // Overwrite any file left by a failed attempt.
-        let file = File::create(path(dir, number))?;
+        // A failed attempt may have left a file, but only a file without records may be reused.
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path(dir, number))?;
+        if file.metadata()?.len() > SegmentHeader::BYTES as u64 {
+            return Err(ErrorKind::AlreadyExists.into());
+        }
         file.write_all_at(&SegmentHeader(number).encode(), 0)?;
         file.sync_all()?;
         for dir in dir.ancestors().take_while(|dir| dir.starts_with(&disk.path)) {

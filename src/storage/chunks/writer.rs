@@ -51,10 +51,12 @@ pub(super) struct SegmentWriter {
     pub(super) removing: Vec<ChunkId>,
     /// The segments that were lost at the last scan.
     pub(super) lost: BTreeSet<SegmentNumber>,
-    /// The segment directories and their modification times at the last scan, if it was complete.
+    /// The segment directories and their modification times at the last scan.
     pub(super) scanned: Vec<(PathBuf, Option<SystemTime>)>,
     /// The newest segment at the last scan. A directory can be created and deleted between two scans.
     pub(super) scanned_newest: SegmentNumber,
+    /// The error that left the last scan incomplete. It can be transient, so the scan is repeated.
+    pub(super) scan_failure: Option<StoreError>,
 }
 
 impl Drop for SegmentWriter {
@@ -165,6 +167,8 @@ impl SegmentWriter {
     /// them.
     pub(super) fn seal_segments_with_garbage(&mut self) -> Result<Vec<SegmentNumber>, StoreError> {
         self.recover()?;
+        // A segment that the scan has skipped can contain removed chunks.
+        self.check_scan()?;
         // An abandoned append could still write a removed chunk.
         if let Some((_, disk)) = self
             .appender
@@ -212,24 +216,26 @@ impl SegmentWriter {
                 (directory, modified.ok())
             })
             .collect();
-        if directories == self.scanned && self.appender.newest == self.scanned_newest {
+        let is_unchanged = directories == self.scanned && self.appender.newest == self.scanned_newest;
+        if is_unchanged && self.scan_failure.is_none() {
             return Ok(false);
         }
         self.recover()?;
         let scanned = recovery::scan(&index)?;
         self.appender.newest = self.appender.newest.max(scanned.newest);
-        // An I/O error can be transient, so the next call repeats an incomplete scan.
-        self.scanned = if scanned.is_complete {
-            directories
-        } else {
-            Vec::new()
-        };
+        self.scanned = directories;
+        self.scan_failure = scanned.failure;
         self.scanned_newest = self.appender.newest;
         let lost = index.lost_segments();
         self.appender.idle.retain(|open| !lost.contains(&open.number));
         let has_lost = !lost.is_subset(&self.lost);
         self.lost = lost;
         Ok(has_lost)
+    }
+
+    /// Fails if the last scan was incomplete.
+    pub(super) fn check_scan(&self) -> Result<(), StoreError> {
+        self.scan_failure.clone().map_or(Ok(()), Err)
     }
 
     /// Implements [`ChunkStore::remove`](atoll_runtime::env::ChunkStore::remove).

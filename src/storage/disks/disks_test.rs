@@ -139,10 +139,12 @@ async fn segment_survives_a_transient_error_during_a_scan() {
     symlink(&target, &segment).unwrap();
     let chunks = open();
     chunks.put(Bytes::from("newer").into()).await.unwrap();
-    chunks.reconcile_disks().await.unwrap();
+    chunks.reconcile_disks().await.unwrap_err();
+    chunks.shred().await.unwrap_err();
 
     fs::rename(&hidden, &target).unwrap();
     chunks.reconcile_disks().await.unwrap();
+    chunks.shred().await.unwrap();
     assert_eq!(chunks.get(id).await.unwrap().unwrap(), "kept");
 }
 

@@ -305,7 +305,7 @@ fn has_object_data(root: &Path) -> io::Result<bool> {
 }
 
 /// Returns up to `limit` entries of a directory, or none if `path` is not a directory.
-fn list_directory(path: &Path, limit: usize) -> io::Result<Vec<PathBuf>> {
+pub(super) fn list_directory(path: &Path, limit: usize) -> io::Result<Vec<PathBuf>> {
     let listed =
         fs::read_dir(path).and_then(|entries| entries.take(limit).map(|entry| Ok(entry?.path())).collect());
     listed.or_else(|error| match error.kind() {

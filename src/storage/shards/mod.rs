@@ -40,7 +40,7 @@ use atoll_runtime::env::blocking::{ErasedOutput, ErasedWork, erase};
 use atoll_runtime::env::store::{Store, StoreError};
 use atoll_runtime::env::{ShardError, ShardStore};
 
-use crate::disks::{CHECK_TIMEOUT, DataDisk, Disks, SHARD_DIRECTORIES, store_error};
+use crate::disks::{CHECK_TIMEOUT, DataDisk, Disks, SHARD_DIRECTORIES, list_directory, store_error};
 use crate::pack_catalog::PackCatalog;
 use crate::partition::ReadError;
 use crate::read_at::ReadAt;
@@ -167,8 +167,13 @@ impl Files {
         for location in self.locations(id.pack.0) {
             let path = self.path(&location, id);
             for file in [path.with_extension(INCOMPLETE), path] {
-                let Some(metadata) = fs::metadata(&file).ok().filter(|_| Some(&*file) != kept) else {
-                    continue;
+                let metadata = match fs::metadata(&file) {
+                    Ok(metadata) if Some(&*file) != kept => metadata,
+                    // A removal must not leave a copy, but an unreadable disk must not fail a write.
+                    Err(error) if kept.is_none() && error.kind() != ErrorKind::NotFound => {
+                        return Err(store_error(&file, &error));
+                    }
+                    _ => continue,
                 };
                 fs::remove_file(&file).map_err(|error| location.disk.on_write_error(&error))?;
                 if !location.is_encrypted {
@@ -292,22 +297,22 @@ impl Files {
         Ok(())
     }
 
-    fn files(&self, location: &Location, bucket: u8) -> impl Iterator<Item = PathBuf> + use<> {
-        let entries = fs::read_dir(self.directory(location, bucket))
-            .into_iter()
-            .flatten()
-            .flatten();
-        entries.map(|entry| entry.path())
+    fn files(&self, location: &Location, bucket: u8) -> Result<Vec<PathBuf>, StoreError> {
+        let listed = list_directory(&self.directory(location, bucket), usize::MAX);
+        listed.map_err(|error| store_error(&location.disk.path, &error))
     }
 
-    fn list(&self, bucket: u8) -> Vec<ShardId> {
-        let files = self
-            .locations(0)
-            .flat_map(|location| self.files(&location, bucket));
-        let ids: BTreeSet<_> = files
-            .filter_map(|file| ShardId::parse(file.file_stem()?.to_str()?))
-            .collect();
-        ids.into_iter().collect()
+    fn list(&self, bucket: u8) -> Result<Vec<ShardId>, StoreError> {
+        let mut ids = BTreeSet::new();
+        for location in self.locations(0) {
+            let files = self.files(&location, bucket)?;
+            ids.extend(
+                files
+                    .iter()
+                    .filter_map(|file| ShardId::parse(file.file_stem()?.to_str()?)),
+            );
+        }
+        Ok(ids.into_iter().collect())
     }
 }
 
@@ -439,7 +444,7 @@ impl FileShards {
             .locations(0)
             .filter(|location| files.cipher.is_some() && !location.is_encrypted)
         {
-            let paths = (0..=u8::MAX).flat_map(|bucket| files.files(&location, bucket));
+            let paths = (0..=u8::MAX).flat_map(|bucket| files.files(&location, bucket).unwrap_or_default());
             let bytes = paths
                 .filter_map(|path| path.metadata().ok())
                 .map(|file| file.len());
@@ -480,7 +485,14 @@ impl FileShards {
             page = PackCatalog::partial(store).page(Some(last.id))?;
         }
         // The records of the remaining shards are on other nodes.
-        for id in (0..=u8::MAX).flat_map(|bucket| self.files.list(bucket)) {
+        let mut listed = Vec::new();
+        for bucket in 0..=u8::MAX {
+            match self.files.list(bucket) {
+                Ok(ids) => listed.extend(ids),
+                Err(error) => errors.push(error.into()),
+            }
+        }
+        for id in listed {
             if errors.len() < limits::CORRUPT_CHUNKS_MAX && PackCatalog::local(store).pack(id.pack).is_err() {
                 let len = self.files.data_bytes(id).unwrap_or(1);
                 errors.extend(self.files.read(id, &(0..len)).err());
@@ -583,7 +595,7 @@ impl ShardStore for FileShards {
     }
 
     async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError> {
-        self.run(move |files| Ok(files.list(bucket))).await
+        self.run(move |files| Ok(files.list(bucket)?)).await
     }
 
     async fn relocate(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), ShardError> {

@@ -26,6 +26,20 @@ fn file(data: &TempDir, directory: &str) -> PathBuf {
 }
 
 #[tokio::test]
+async fn unreadable_directory_is_not_mistaken_for_an_empty_one() {
+    let data = TempDir::new().unwrap();
+    let store = FileShards::open(disks_in(&data, &["a"]), None);
+    store.put(ID, Tier::Hot, content(), None).await.unwrap();
+    let directory = data.path().join("a/shards/07");
+    fs::rename(&directory, data.path().join("hidden")).unwrap();
+    // A loop of links fails even for root.
+    std::os::unix::fs::symlink("07", &directory).unwrap();
+    store.list(7).await.unwrap_err();
+    store.remove(ID).await.unwrap_err();
+    assert_eq!(store.list(8).await.unwrap(), []);
+}
+
+#[tokio::test]
 async fn stores_return_any_range_until_a_shard_is_removed() {
     let data = TempDir::new().unwrap();
     let files = |cipher| Box::new(FileShards::open(disks_in(&data, &["a", "b"]), cipher));

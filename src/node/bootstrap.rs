@@ -152,7 +152,7 @@ pub async fn prepare_store(
         inject_bug!(
             EmptyAdoptedDisks,
             for bucket in 0..=u8::MAX {
-                let ids = ports.shards.list(bucket).await.unwrap_or_default();
+                let ids = ports.shards.list(bucket).await.unwrap_or_default().ids;
                 for id in ids {
                     let _ = ports.shards.remove(id).await;
                 }

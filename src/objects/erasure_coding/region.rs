@@ -288,7 +288,8 @@ impl PackRegion {
                 calls::SyncSlots::respond(&catalog_share::sync(self, revision).await)
             }
             PackRequest::ListShards(bucket) => {
-                calls::ListShards::respond(&self.shards.list(bucket).await.map_err(unavailable))
+                let listing = self.shards.list(bucket).await.map_err(unavailable);
+                calls::ListShards::respond(&listing.map(|listing| listing.ids))
             }
             PackRequest::Evidence(ids) => {
                 calls::GetEvidence::respond(&self.chunks.evidence(ids).await.map_err(unavailable))

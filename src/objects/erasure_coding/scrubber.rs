@@ -97,12 +97,8 @@ impl ShardScrubber {
         let first = PackId(self.cursor.position.0.wrapping_add(1));
         let bucket_end = first.0 | (u64::MAX >> u8::BITS);
         let mut last = PackId(bucket_end.min(first.0.saturating_add(ids_max)));
-        let listed = region.shards.list(first.bucket()).await;
-        if listed.is_err() {
-            // An unreadable directory must not keep the other buckets from being verified.
-            self.cursor.position = PackId(bucket_end);
-        }
-        let mut ids = listed.map_err(external)?;
+        // The sweep reports a directory that cannot be listed.
+        let mut ids = region.shards.list(first.bucket()).await.map_err(external)?.ids;
         ids.retain(|id| id.pack >= first);
         ids.sort_unstable();
         if let Some(id) = ids.get(limits::CHUNK_PAGE_MAX) {

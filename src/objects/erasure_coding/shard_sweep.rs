@@ -11,7 +11,7 @@ use atoll_core::model::objects::{
     Pack, PackContents, PackDescription, PackId, PackState, Shard, ShardId, ShardState, Stripe, Tier,
     UnknownKind,
 };
-use atoll_runtime::env::ShardError;
+use atoll_runtime::env::{ShardError, ShardListing};
 use atoll_storage::crc64;
 use tokio::time::Instant;
 
@@ -31,7 +31,7 @@ pub(crate) struct ShardSweep<'a> {
 }
 
 impl<'a> ShardSweep<'a> {
-    /// Scans all shards. A failure for one shard or one bucket does not end the scan.
+    /// Scans all shards. A failure for one shard or one directory does not end the scan.
     pub(crate) async fn run(orphans: &'a Orphans<'a>) -> Result<(), RequestError> {
         let buckets: BTreeSet<u8> = (0..=u8::MAX).collect();
         Box::pin(Self::run_within(orphans, &buckets, &mut BTreeSet::new())).await
@@ -53,12 +53,12 @@ impl<'a> ShardSweep<'a> {
             inventory: None,
         };
         let mut result = Ok(());
+        let mut list_failure = None;
         for bucket in listed {
             sweep.inventory = None;
-            let mut ids = orphans.region.shards.list(bucket).await.unwrap_or_else(|error| {
-                result = Err(unavailable(error));
-                Vec::new()
-            });
+            let ShardListing { mut ids, failure } =
+                orphans.region.shards.list(bucket).await.map_err(unavailable)?;
+            list_failure = list_failure.or(failure);
             ids.retain(|id| buckets.contains(&bucket) || held.contains(&id.pack));
             for (id, pack) in look_up_shards(orphans.region, ids).await? {
                 if let Some(pack) = pack {
@@ -75,6 +75,11 @@ impl<'a> ShardSweep<'a> {
                     result = Err(error);
                 }
             }
+        }
+        if let Some(error) = list_failure {
+            // The shards that were not found may still exist, so they stay in quarantine.
+            held.extend(sweep.held.packs);
+            return Err(unavailable(error));
         }
         sweep.held.finish(UnknownKind::Shards, orphans.quarantine).await?;
         *held = sweep.held.packs;

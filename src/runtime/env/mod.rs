@@ -32,7 +32,7 @@ pub use link::{
     Network, PeerIdentity, Priority, Stream, TlsCredentialStatus, Traffic, TrustedCa,
 };
 pub use response_window::{ResponseWindow, ResponseWindows, acknowledge_frame};
-pub use shards::{ShardError, ShardStore};
+pub use shards::{ShardError, ShardListing, ShardStore};
 pub use spans::{FinishedSpan, SpanKind, SpanSink, SpanValue};
 pub use stall::detect_stall;
 

@@ -22,6 +22,15 @@ pub enum ShardError {
     Store(#[from] StoreError),
 }
 
+/// The shards of one bucket on a node's disks.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ShardListing {
+    /// The shards that were found, in ascending order.
+    pub ids: Vec<ShardId>,
+    /// The error of a directory that could not be listed, and may have further shards.
+    pub failure: Option<StoreError>,
+}
+
 /// Stores immutable shards. An operation may still take effect if its future is dropped.
 #[async_trait]
 pub trait ShardStore: Send + Sync + 'static {
@@ -84,8 +93,8 @@ pub trait ShardStore: Send + Sync + 'static {
     /// incomplete shards.
     ///
     /// # Errors
-    /// Fails if the bucket's directory cannot be listed on some disk. Failed disks are skipped.
-    async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError>;
+    /// Fails if the runtime is shutting down. Failed disks are skipped.
+    async fn list(&self, bucket: u8) -> Result<ShardListing, ShardError>;
 
     /// Rewrites a shard of `len` bytes if it is on a draining disk, on a disk of the wrong class,
     /// or not encrypted although it should be. Without `len`, a truncated shard may go undetected.

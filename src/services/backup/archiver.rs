@@ -417,7 +417,8 @@ impl Archiver {
 
     fn chunks_to_retry(&mut self, now: WallTime) -> Vec<Reference> {
         let missing = &mut self.writer.header_mut().missing_chunks;
-        missing.retain(|(_, since)| since.plus(self.config.retention) > now);
+        // An overflow entry may stand for recent chunks, so only a snapshot removes it.
+        missing.retain(|(chunk, since)| chunk.is_overflow() || since.plus(self.config.retention) > now);
         let count = missing.len().min(RETRIES_PER_ROUND);
         missing.rotate_left(count);
         missing

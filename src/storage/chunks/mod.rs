@@ -155,6 +155,7 @@ impl FileChunks {
             scanned: Vec::new(),
             scanned_newest: SegmentNumber::default(),
             scan_failure: opened.scan_failure,
+            checks_since_failure: 0,
         };
         let spawned = spawn_thread("chunks", move || writer.run());
         let (thread, exit) = spawned.map_err(|error| store_error(&dir, &error))?;

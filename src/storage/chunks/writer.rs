@@ -36,6 +36,9 @@ const NEARLY_EMPTY_BYTES_MIN: u64 = 1024 * 1024;
 /// Interval between checks for batches that have timed out, while any batch is in flight.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum number of periodic checks between two attempts to complete a scan.
+const CHECKS_PER_REPEATED_SCAN_MAX: u64 = 32;
+
 pub(super) struct SegmentWriter {
     pub(super) index: Arc<Index>,
     pub(super) reader: Arc<SegmentReader>,
@@ -57,6 +60,8 @@ pub(super) struct SegmentWriter {
     pub(super) scanned_newest: SegmentNumber,
     /// The error that left the last scan incomplete. It can be transient, so the scan is repeated.
     pub(super) scan_failure: Option<StoreError>,
+    /// Number of calls of [`Self::rescan`] without a change on the disks since `scan_failure` was set.
+    pub(super) checks_since_failure: u64,
 }
 
 impl Drop for SegmentWriter {
@@ -217,7 +222,7 @@ impl SegmentWriter {
             })
             .collect();
         let is_unchanged = directories == self.scanned && self.appender.newest == self.scanned_newest;
-        if is_unchanged && self.scan_failure.is_none() {
+        if is_unchanged && !self.should_repeat_scan() {
             return Ok(false);
         }
         self.recover()?;
@@ -231,6 +236,18 @@ impl SegmentWriter {
         let has_lost = !lost.is_subset(&self.lost);
         self.lost = lost;
         Ok(has_lost)
+    }
+
+    /// Returns whether to repeat an incomplete scan. Backs off, because a bad sector can stall the
+    /// writes to all disks for seconds.
+    fn should_repeat_scan(&mut self) -> bool {
+        if self.scan_failure.is_none() {
+            self.checks_since_failure = 0;
+            return false;
+        }
+        self.checks_since_failure += 1;
+        let checks = self.checks_since_failure;
+        checks.is_power_of_two() || checks.is_multiple_of(CHECKS_PER_REPEATED_SCAN_MAX)
     }
 
     /// Fails if the last scan was incomplete.

@@ -242,10 +242,13 @@ impl Marker {
 
     /// Rejects a disk whose data this node cannot decrypt.
     pub(super) fn check_key(&self, disk: &Path) -> Result<(), String> {
+        let may_have_key = || disk.join(DATA_KEY_COPY).try_exists().unwrap_or(true);
         let text = match fs::read(disk.join(OWNER_FILE)) {
             // Without this check, `label` could replace the last copy of the disk's data key.
-            Err(error) if error.kind() != ErrorKind::NotFound && may_have_object_data(disk) => {
-                return Err(format!("cannot read its file {OWNER_FILE}: {error}"));
+            Err(error) if error.kind() != ErrorKind::NotFound && may_have_key() => {
+                return Err(format!(
+                    "cannot read its file {OWNER_FILE}, which identifies its data key: {error}; check the permissions and the kernel log"
+                ));
             }
             read => String::from_utf8(read.unwrap_or_default()).unwrap_or_default(),
         };

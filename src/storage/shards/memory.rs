@@ -14,7 +14,7 @@ use atoll_core::model::objects::{
 };
 use atoll_crypto::Cipher;
 use atoll_runtime::env::store::StoreError;
-use atoll_runtime::env::{ColdError, ColdStore, ShardError, ShardStore, parse_records};
+use atoll_runtime::env::{ColdError, ColdStore, ShardError, ShardListing, ShardStore, parse_records};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
@@ -276,13 +276,13 @@ impl ShardStore for MemoryShards {
         Ok(())
     }
 
-    async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError> {
+    async fn list(&self, bucket: u8) -> Result<ShardListing, ShardError> {
         let shards = self.shards.lock();
-        Ok(shards
-            .keys()
-            .filter(|id| id.pack.bucket() == bucket)
-            .copied()
-            .collect())
+        let in_bucket = shards.keys().filter(|id| id.pack.bucket() == bucket);
+        Ok(ShardListing {
+            ids: in_bucket.copied().collect(),
+            failure: None,
+        })
     }
 
     async fn relocate(&self, _: ShardId, _: Tier, _: Option<u32>) -> Result<(), ShardError> {

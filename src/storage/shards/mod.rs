@@ -38,7 +38,7 @@ use atoll_core::model::objects::{DiskReport, PackDescription, ShardId, ShardStat
 use atoll_crypto::Cipher;
 use atoll_runtime::env::blocking::{ErasedOutput, ErasedWork, erase};
 use atoll_runtime::env::store::{Store, StoreError};
-use atoll_runtime::env::{ShardError, ShardStore};
+use atoll_runtime::env::{ShardError, ShardListing, ShardStore};
 
 use crate::disks::{CHECK_TIMEOUT, DataDisk, Disks, SHARD_DIRECTORIES, list_directory, store_error};
 use crate::pack_catalog::PackCatalog;
@@ -302,17 +302,23 @@ impl Files {
         listed.map_err(|error| store_error(&location.disk.path, &error))
     }
 
-    fn list(&self, bucket: u8) -> Result<Vec<ShardId>, StoreError> {
-        let mut ids = BTreeSet::new();
+    fn list(&self, bucket: u8) -> ShardListing {
+        let mut files = Vec::new();
+        let mut failure = None;
         for location in self.locations(0) {
-            let files = self.files(&location, bucket)?;
-            ids.extend(
-                files
-                    .iter()
-                    .filter_map(|file| ShardId::parse(file.file_stem()?.to_str()?)),
-            );
+            match self.files(&location, bucket) {
+                Ok(listed) => files.extend(listed),
+                Err(error) => failure = Some(error),
+            }
         }
-        Ok(ids.into_iter().collect())
+        let ids: BTreeSet<_> = files
+            .iter()
+            .filter_map(|file| ShardId::parse(file.file_stem()?.to_str()?))
+            .collect();
+        ShardListing {
+            ids: ids.into_iter().collect(),
+            failure,
+        }
     }
 }
 
@@ -487,10 +493,9 @@ impl FileShards {
         // The records of the remaining shards are on other nodes.
         let mut listed = Vec::new();
         for bucket in 0..=u8::MAX {
-            match self.files.list(bucket) {
-                Ok(ids) => listed.extend(ids),
-                Err(error) => errors.push(error.into()),
-            }
+            let listing = self.files.list(bucket);
+            listed.extend(listing.ids);
+            errors.extend(listing.failure.map(ShardError::from));
         }
         for id in listed {
             if errors.len() < limits::CORRUPT_CHUNKS_MAX && PackCatalog::local(store).pack(id.pack).is_err() {
@@ -594,8 +599,8 @@ impl ShardStore for FileShards {
         .await
     }
 
-    async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError> {
-        self.run(move |files| Ok(files.list(bucket)?)).await
+    async fn list(&self, bucket: u8) -> Result<ShardListing, ShardError> {
+        self.run(move |files| Ok(files.list(bucket))).await
     }
 
     async fn relocate(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), ShardError> {

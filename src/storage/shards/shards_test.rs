@@ -30,13 +30,13 @@ async fn unreadable_directory_is_not_mistaken_for_an_empty_one() {
     let data = TempDir::new().unwrap();
     let store = FileShards::open(disks_in(&data, &["a"]), None);
     store.put(ID, Tier::Hot, content(), None).await.unwrap();
-    let directory = data.path().join("a/shards/07");
-    fs::rename(&directory, data.path().join("hidden")).unwrap();
-    // A loop of links fails even for root.
-    std::os::unix::fs::symlink("07", &directory).unwrap();
-    store.list(7).await.unwrap_err();
+    // The data directory is searched too. A loop of links fails even for root.
+    std::os::unix::fs::symlink("shards", data.path().join("shards")).unwrap();
+    let listing = store.list(7).await.unwrap();
+    assert_eq!(listing.ids, [ID]);
+    assert!(listing.failure.is_some());
+    store.put(ID, Tier::Hot, content(), None).await.unwrap();
     store.remove(ID).await.unwrap_err();
-    assert_eq!(store.list(8).await.unwrap(), []);
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn stores_return_any_range_until_a_shard_is_removed() {
             let expected = content().slice(range.start as usize..range.end as usize);
             assert!(store.read(ID, range).await.unwrap() == expected);
         }
-        assert_eq!(store.list(7).await.unwrap(), [ID]);
+        assert_eq!(store.list(7).await.unwrap().ids, [ID]);
         assert_eq!(store.probe(vec![ID]).await.unwrap(), [ShardState::Present]);
         store.remove(ID).await.unwrap();
         assert_eq!(store.read(ID, 0..1).await, Err(ShardError::Missing(ID)));

@@ -305,7 +305,14 @@ fn matches_request(request: &Request, response: &Response) -> bool {
         return true;
     };
     let count = transaction.record_writes().len();
+    let pin_to = transaction
+        .idempotency
+        .as_ref()
+        .and_then(|keyed| keyed.pin_to.as_deref());
+    let is_lookup = pin_to == Some(&response.region);
     match &success.value {
+        // A lookup has a placeholder write, but returns the outcome of the original transaction.
+        QueryResult::Written(_) if is_lookup => true,
         QueryResult::Written(written) => match &written.outcome {
             Ok(results) => results.len() == count,
             Err(rejection) => rejection.position < count,
@@ -319,11 +326,11 @@ mod tests {
     use atoll_core::format::encode_response;
     use atoll_core::model::causality::{Consistency, Dot};
     use atoll_core::model::consensus::RaftIndex;
-    use atoll_core::model::ids::{Incarnation, Key, ReplicaId};
+    use atoll_core::model::ids::{Incarnation, Key, Namespace, ReplicaId};
     use atoll_core::model::limits;
     use atoll_core::model::records::Version;
     use atoll_core::model::records::change::ConflictPolicy;
-    use atoll_core::model::records::idempotency::{Outcome, WriteResult};
+    use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, Outcome, WriteResult};
     use atoll_core::model::request::{
         Applied, BatchRejection, Operation, Precondition, Transaction, WriteEffect, WriteRejection,
         WriteRequest,
@@ -395,6 +402,24 @@ mod tests {
         ] {
             let response = written(outcome, SessionToken::default());
             assert_eq!(matches_request(&request, &response), is_match, "{response:?}");
+        }
+    }
+
+    #[test]
+    fn lookup_accepts_the_outcome_of_a_batch() {
+        let shop: Namespace = "shop".parse().unwrap();
+        let key = Key::new("k").unwrap();
+        let write = WriteRequest::new(shop.clone(), key, Precondition::None, Operation::DeleteFlag);
+        let results = vec![largest_result("eu".parse().unwrap()); 2];
+        let response = written(Ok(results), SessionToken::default());
+        for (pin_to, is_match) in [("eu", true), ("us", false)] {
+            let mut transaction = Transaction::single(write.clone());
+            transaction.idempotency = Some(Idempotency {
+                pin_to: Some(Box::new(pin_to.parse().unwrap())),
+                ..Idempotency::implicit(shop.clone(), Fingerprint::from_parts(&[]))
+            });
+            let request = Request::new(shop.clone(), Action::Write(transaction));
+            assert_eq!(matches_request(&request, &response), is_match, "{pin_to}");
         }
     }
 

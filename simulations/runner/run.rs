@@ -336,7 +336,13 @@ fn bootstrap(params: &RunParams, world: &mut World) {
 /// Sends a configuration request to `region`, retrying if it conflicts with a change from another
 /// region or if distant regions do not respond in time (decision 0054).
 pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> Request<Body>) {
-    let is_slow = |body: &str| body.contains("did not confirm") || body.contains("a majority of regions");
+    // Spokes that cannot be dialed need several callbacks before they reach each other.
+    let slow_responses = [
+        "did not confirm",
+        "did not respond: nothing was changed",
+        "a majority of regions",
+    ];
+    let is_slow = |body: &str| slow_responses.iter().any(|response| body.contains(response));
     for attempts_left in (0..CONFIGURE_ATTEMPTS).rev() {
         match call(world, region, request()) {
             CallResult::Responded(response) if response.status().is_success() => return,

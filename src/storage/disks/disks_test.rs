@@ -252,6 +252,14 @@ fn empty_data_directory_adopts_only_the_readable_disks_of_its_node() {
     assert!(permit_adoption(disk.path(), AdoptionMode::IfEmpty).is_err());
     permit_adoption(disk.path(), AdoptionMode::Forced).unwrap();
     start("n2", "key", &["n3"]).unwrap();
+
+    // A disk whose data key is unknown must keep its copy of that key.
+    let owner_file = disk.path().join("atoll-owner");
+    fs::remove_file(&owner_file).unwrap();
+    symlink(&owner_file, &owner_file).unwrap();
+    permit_adoption(disk.path(), AdoptionMode::Forced).unwrap();
+    let error = start("n2", "other", &["n3"]).unwrap_err();
+    assert!(error.contains("cannot read its file atoll-owner"), "{error}");
 }
 
 #[tokio::test]

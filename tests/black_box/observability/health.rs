@@ -37,9 +37,13 @@ async fn isolated_region_serves_but_reports_recovering_until_timeout() {
     }
     // Starts with a recovery timeout that outlasts the test, then restarts with a short one.
     us.start().await;
-    let probe = us.call("GET", "/health/region", "").await.expect(503).json();
-    assert_eq!(probe["state"], "recovering");
-    assert!(probe["reasons"].to_string().contains("waiting"), "{probe}");
+    // In a region of several nodes, the first reason is that the node has not caught up.
+    wait_until("the region waits for its peers", async || {
+        let probe = us.call("GET", "/health/region", "").await.expect(503).json();
+        assert_eq!(probe["state"], "recovering");
+        check(probe["reasons"].to_string().contains("waiting"), &probe)
+    })
+    .await;
     us.call("GET", "/health/ready", "").await.expect(200);
     us.put("k", "v").await;
     assert_eq!(put_with_priority(us, "low").await, (503, "3".to_owned()));

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use atoll_core::model::ids::Incarnation;
+use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::format_wall_time;
 use atoll_storage::ChunkMemory;
@@ -510,7 +511,7 @@ async fn backup_stays_at_risk_until_it_has_every_missing_chunk() {
             .partitions(4)
             .tables(&table(&target, options))
     };
-    let mut cluster = builder("region = 'us'\ninterval_ms = 100")
+    let mut cluster = builder("region = 'us'\ninterval_ms = 500")
         .start_with_bucket()
         .await;
     run(&cluster[0], "create").await;
@@ -521,7 +522,7 @@ async fn backup_stays_at_risk_until_it_has_every_missing_chunk() {
     cluster.start_nodes(&["us-1"]).await;
     let node = &cluster[0];
     let upload = async |number| {
-        let body = content(&format!("{number}"), 5000);
+        let body = content(&format!("{number}"), OBJECT_INLINE_BYTES_MAX + 1);
         node.s3(&format!("PUT /photos/{number}"), &[], &body)
             .await
             .expect(200);
@@ -540,8 +541,13 @@ async fn backup_stays_at_risk_until_it_has_every_missing_chunk() {
     })
     .await;
 
+    // A round retries only a few chunks, so a job can time out. The first success must be complete.
     chunks.copy_from(&saved);
-    run(node, "create").await;
+    let mut attempts = 1;
+    while finish(node, "create").await["state"] != "succeeded" {
+        attempts += 1;
+        assert!(attempts <= 10, "the missing chunks are not copied");
+    }
     cluster.stop().await;
     let clone = builder(READER).start().await;
     run(&clone[0], "restore?all=true").await;

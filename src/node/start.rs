@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_auth::audit::{AuditCall, AuditLog};
+use atoll_cluster::EngineState;
 use atoll_cluster::metadata::AccessRules;
 use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::FeatureLevel;
-use atoll_core::model::ids::{NodeId, RegionId};
+use atoll_core::model::ids::{Incarnation, NodeId, PartitionId, RegionId};
 use atoll_core::model::limits;
 use atoll_net::QuicNetwork;
 use atoll_net::certificates::HttpsCertificate;
@@ -18,6 +19,7 @@ use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::{Store, StoreError};
 use atoll_runtime::env::{Clock as _, Network as _, SystemClock, SystemEntropy, error_chain};
 use atoll_runtime::supervision::Supervisor;
+use atoll_runtime::wait::wait_until_before;
 use atoll_services::admin::{ConfigProvider, EncryptionAdmin, ReloadMode};
 use atoll_services::backup::system_io;
 use atoll_services::cdc::sink::NetworkSinks;
@@ -47,6 +49,9 @@ use crate::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_thr
 /// Interval between checks for in-flight requests during a stop. Polling keeps notifications out of
 /// the request path.
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Maximum time for which a reload queues requests until a forced new incarnation has started.
+const NEW_INCARNATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The hook of [`Node::start_with`].
 pub type BeforeServing =
@@ -237,7 +242,11 @@ impl Node {
         self.reload_storage(cluster).await?;
         let deadline = tokio::time::Instant::now() + self.grace;
         self.server.close(deadline).await;
+        let mut retired = Vec::new();
         if let Some(components) = self.components.take() {
+            if mode == ReloadMode::NewIncarnation {
+                retired = raft_incarnations(components.core.handles());
+            }
             finish_requests(&components.core, self.id(), deadline).await;
             // Reject forwarded requests, so that other nodes retry them on the next leader.
             components.core.stop_admitting();
@@ -259,6 +268,7 @@ impl Node {
         if let Some(enroller) = &components.core.services().enroller {
             enroller.shared.wait_for_reconnects().await;
         }
+        wait_for_new_incarnations(components.core.handles(), &retired).await;
         self.server.open(components.core.http_service());
         self.components = Some(components);
         self.servers
@@ -375,6 +385,36 @@ impl Node {
         };
         let _ = tokio::task::spawn_blocking(close).await;
         tracing::info!(node = %id, "stopped");
+    }
+}
+
+/// Returns the incarnation of each partition. Empty in a single-node region, whose incarnation does
+/// not depend on an election.
+fn raft_incarnations(engine: &EngineState) -> Vec<(PartitionId, Incarnation)> {
+    if engine.groups.is_single_node() {
+        return Vec::new();
+    }
+    let current = |partition| (partition, engine.local_replica.replica_for(partition).incarnation);
+    engine.partitions.ids().map(current).collect()
+}
+
+/// Waits for the elections that replace the `retired` incarnations. Other regions may discard an
+/// earlier write as a duplicate.
+async fn wait_for_new_incarnations(engine: &EngineState, retired: &[(PartitionId, Incarnation)]) {
+    let is_replaced = |&(partition, incarnation): &(PartitionId, Incarnation)| {
+        let leader = engine.groups.view(partition).leader;
+        leader.is_some_and(|(_, term)| term.incarnation() > incarnation)
+    };
+    let deadline = tokio::time::Instant::now() + NEW_INCARNATION_TIMEOUT;
+    let replaced = wait_until_before(
+        deadline,
+        || engine.groups.subscribe(),
+        || retired.iter().all(is_replaced),
+    );
+    if !replaced.await {
+        tracing::warn!(
+            "some partitions have not started the new incarnation yet; start all nodes of the region"
+        );
     }
 }
 

@@ -141,7 +141,7 @@ async fn reload_starts_a_new_incarnation_on_request() {
     let us = &cluster.nodes_of("us-east")[0];
     us.put("early", "v").await;
     let before = us.status().await["incarnation"].as_u64().unwrap();
-    atoll(&["config", "reload", "--new-incarnation", "--endpoint", &us.url()]);
+    atoll(&["config", "reload", "--new-incarnation", "--endpoint", &us.url()]).expect(0);
     us.put("late", "v").await;
     assert!(us.status().await["incarnation"].as_u64().unwrap() > before);
     cluster.converged().await;

@@ -52,7 +52,8 @@ pub enum Step {
 }
 
 /// Returns the script that grows a region to `nodes` nodes, and then loses a node. The three
-/// measurements during the outage span a whole pack interval.
+/// measurements during the outage span a whole pack interval. They follow the surveys that the
+/// failure itself triggers, to which the idle limits do not apply.
 pub fn default_script(nodes: u64) -> String {
     let mut script = "volumes\nset storage pack_after_ms 400\nset storage pack_interval_ms 10000\n\
                       set storage unsharded_catalog_rows 0\nlist 1\nadd 1\nwrite 64\n"
@@ -63,7 +64,7 @@ pub fn default_script(nodes: u64) -> String {
     let _ = write!(
         script,
         "list {nodes}\nadd {}\nsettle\nadd {nodes}\nsettle\nidle\nupload {nodes}\npack\n\
-         crash\nverify\nidle\nidle\nidle\nremove\nsettle\nrepair\nverify\n",
+         crash\nverify\nwait 4\nidle\nidle\nidle\nremove\nsettle\nrepair\nverify\n",
         nodes - 1
     );
     script

@@ -356,9 +356,11 @@ pub(super) fn keys() -> Vec<Seed> {
         UsageKey::encode(partition, &"shop".parse().unwrap()),
         meta::paused_link(&"eu-west".parse().unwrap()),
         encode_sum(DigestSum(7)).to_vec(),
-        encode_log_index(LogIndex(900), &[]),
     ]);
-    valid("key", all)
+    let mut seeds = valid("key", all);
+    seeds.extend(valid("log-index", [encode_log_index(LogIndex(900), &[])]));
+    seeds.extend(rejected("log-index", [vec![0; 7]]));
+    seeds
 }
 
 /// Builds a physical record of the RocksDB write-ahead log.

@@ -53,9 +53,13 @@ pub(super) fn key(input: &[u8]) -> Verdict {
         round_trips(input, digest::decode_sum(input), |sum| {
             digest::encode_sum(*sum).to_vec()
         }),
-        log::decode_log_index(input).is_ok() && log::decode_resolutions(input).is_ok(),
     ];
     Verdict::accepted_if(accepted.contains(&true))
+}
+
+/// Decodes the value of a [`LogSeqKey`]. Unlike a key, it uses the binary codec.
+pub(super) fn log_index(input: &[u8]) -> Verdict {
+    Verdict::accepted_if(log::decode_log_index(input).is_ok() && log::decode_resolutions(input).is_ok())
 }
 
 fn round_trips<T: Debug>(

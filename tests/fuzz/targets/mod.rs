@@ -110,6 +110,7 @@ pub(crate) const ALL: &[Target] = &[
     target("bootstrap", stored::bootstrap, CODEC),
     target("identity", stored::identity, PLAIN),
     target("key", keys::key, PLAIN),
+    target("log-index", keys::log_index, CODEC),
     target("name", text::name, PLAIN),
     target("context", text::context, CODEC),
     target("session-token", text::session_token, PLAIN),

@@ -361,6 +361,10 @@ impl Protection {
                 if purpose == Purpose::Metadata {
                     None
                 } else {
+                    // A node that was unreachable may have missed the destruction of the key.
+                    if call.may_need_other_nodes(&bucket.name) {
+                        Box::pin(call.api.kms_keys.settings_store.catch_up()).await?;
+                    }
                     let found = Box::pin(call.api.kms_keys.for_reading(bucket.name.tenant(), kms_key)).await;
                     let secret = found.map_err(|cause| kms_error(call, cause))?;
                     Some(

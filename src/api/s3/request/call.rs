@@ -291,6 +291,13 @@ impl Call {
         Ok(bucket)
     }
 
+    /// Returns whether the request may depend on the region's other nodes. Reads at `eventual` must
+    /// work even if those nodes are unreachable.
+    pub(in crate::s3) fn may_need_other_nodes(&self, bucket: &Namespace) -> bool {
+        let default = || Consistency::parse(&self.api.namespaces.get(bucket).default_consistency);
+        !self.head.method.is_safe() || self.level().or_else(default) != Some(Consistency::Eventual)
+    }
+
     /// Opens a bucket using this node's view of its configuration.
     ///
     /// # Errors
@@ -303,13 +310,7 @@ impl Call {
         let api = &self.api;
         let lookup = || api.namespaces.read(&name, |config| config.bucket.clone());
         let mut settings = lookup();
-        // Reads at `eventual` must work even if the region's other nodes are unreachable. All other
-        // requests may depend on those nodes.
-        let needs_other_nodes = || {
-            let default = || Consistency::parse(&api.namespaces.get(&name).default_consistency);
-            !self.head.method.is_safe() || self.level().or_else(default) != Some(Consistency::Eventual)
-        };
-        let may_be_stale = !api.groups.has_current_configurations() && needs_other_nodes();
+        let may_be_stale = !api.groups.has_current_configurations() && self.may_need_other_nodes(&name);
         if settings.is_none() || may_be_stale {
             // Another node in this region may have just created the bucket, or enabled versioning
             // before this node started.

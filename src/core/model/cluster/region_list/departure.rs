@@ -320,12 +320,8 @@ impl RegionList {
         let Some((entry, changes)) = self.departed().find(|(entry, _)| entry.id == region) else {
             return false;
         };
-        let is_former = entry.state == MemberState::Removed
-            || changes
-                .0
-                .keys()
-                .next_back()
-                .is_some_and(|last| incarnation <= *last);
+        // A readmitted region can have a lower incarnation, if its clock was fast before the removal.
+        let is_former = entry.state == MemberState::Removed || changes.0.contains_key(&incarnation);
         inject_bug!(AcceptEvictedWrites, return false);
         is_former && change.seq > changes.last_seq(incarnation, partition)
     }

@@ -72,7 +72,7 @@ fn changes_beyond_the_final_sequence_numbers_stay_abandoned_after_readmission() 
     for (change, while_removed, after_readmission) in [
         (dot("eu", 7, 5), false, false),
         (dot("eu", 7, 6), true, true),
-        (dot("eu", 6, 1), true, true),
+        (dot("eu", 6, 1), true, false),
         (dot("eu", 8, 1), true, false),
         (dot("us", 7, 6), false, false),
     ] {

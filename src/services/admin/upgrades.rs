@@ -217,11 +217,12 @@ impl Upgrades {
         let reason = match timeout_at(deadline, finalizing).await {
             Ok(Ok(())) => {
                 let result = self.survey().await;
-                if result.target <= survey.target {
+                // A node may have started meanwhile, or this call has completed an earlier level.
+                if result.state.active >= result.target {
                     return Ok(result);
                 }
                 format!(
-                    "a node that supports feature level {} has just started, and that level is not active",
+                    "feature level {} is not active yet, so run the command again",
                     result.target
                 )
             }

@@ -446,13 +446,20 @@ impl Archiver {
         LogCopy {
             mut batch,
             references,
+            retries,
             from,
         }: LogCopy,
         position: &Position,
         round: Option<(WallTime, &RegionLogEnds)>,
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
-        let stored = self.store_chunks(references, progress).await?;
+        let retried = self.store_chunks(retries, progress).await?;
+        let mut stored = self.store_chunks(references, progress).await?;
+        // Earlier batches refer to the retried chunks, except for the contents of lists. A reference
+        // to a lost chunk from each new batch would fail verification for another retention period.
+        if !retried.recovered_lists.is_empty() {
+            stored.merge(retried);
+        }
         batch.add_references(&stored.hashes).await?;
         let header = self.writer.header_mut();
         header

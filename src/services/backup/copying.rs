@@ -16,15 +16,19 @@ use crate::jobs::JobProgressTracker;
 /// Log entries that are being written to a batch.
 pub(super) struct LogCopy {
     pub(super) batch: BatchWriter,
+    /// The chunks that the entries refer to.
     pub(super) references: Vec<Reference>,
+    /// Missing chunks of earlier batches, which are read again when this batch is committed.
+    pub(super) retries: Vec<Reference>,
     pub(super) from: Hlc,
 }
 
 impl LogCopy {
-    pub(super) fn new(batch: BatchWriter, references: Vec<Reference>) -> Self {
+    pub(super) fn new(batch: BatchWriter, retries: Vec<Reference>) -> Self {
         Self {
             batch,
-            references,
+            references: Vec::new(),
+            retries,
             from: END,
         }
     }

@@ -28,6 +28,16 @@ pub(super) struct StoredReferences {
     pub(super) recovered_lists: BTreeSet<Reference>,
 }
 
+impl StoredReferences {
+    /// Adds the chunks and lists of `other`. The hashes stay sorted and distinct.
+    pub(super) fn merge(&mut self, other: Self) {
+        self.hashes.extend(other.hashes);
+        self.hashes.sort_unstable();
+        self.hashes.dedup();
+        self.recovered_lists.extend(other.recovered_lists);
+    }
+}
+
 /// Stores one list of references.
 pub(super) struct ChunkCopy<'a> {
     archiver: &'a mut Archiver,

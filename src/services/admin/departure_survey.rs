@@ -89,6 +89,31 @@ pub(super) fn check_applied(
     Ok(())
 }
 
+/// Checks that the remaining voters have the changes that `leaving` has received, which `held`
+/// covers. It can have the last copy of a change whose origin was lost or restored from a snapshot.
+pub(super) fn check_no_last_copy(
+    list: &RegionList,
+    leaving: RegionId,
+    held: &RegionVectors,
+    reports: &[(RegionId, RegionVectors)],
+) -> Result<(), RequestError> {
+    let remaining: Vec<&RegionVectors> = reports
+        .iter()
+        .filter(|(region, _)| *region != leaving && list.is_voter(region))
+        .map(|(_, vectors)| vectors)
+        .collect();
+    let regions = list.entries().iter().map(|entry| entry.id);
+    for origin in regions.filter(|origin| *origin != leaving) {
+        let kept = FinalChanges::of(origin, remaining.iter().copied());
+        let missing = FinalChanges::of(origin, [held]).count_beyond(&kept);
+        if missing > 0 {
+            let reason = format!("no other region has fetched {missing} changes from {origin} yet");
+            return Err(RequestError::unavailable(reason));
+        }
+    }
+    Ok(())
+}
+
 /// Merges pages that follow the same cursor. The result ends where the first of them ends.
 pub(super) fn merge_pages(pages: Vec<ChunkIdPage>) -> ChunkPage {
     let next = pages.iter().filter_map(|(_, next)| *next).min();
@@ -573,4 +598,48 @@ fn read_range(
         .map(EncodedCommit::try_from)
         .collect::<Result<_, _>>()?;
     Ok(UnshippedRange { first, last, commits })
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::model::ids::{Incarnation, ReplicaId, Seq};
+
+    use super::*;
+
+    fn region(name: &str) -> RegionId {
+        name.parse().unwrap()
+    }
+
+    fn changes_from(origin: &str, seq: Seq) -> RegionVectors {
+        let replica = ReplicaId {
+            region: region(origin),
+            incarnation: Incarnation::FIRST,
+        };
+        RegionVectors::from([(PartitionId(1), [Dot { replica, seq }].into_iter().collect())])
+    }
+
+    #[test]
+    fn leaving_region_waits_while_it_has_the_last_copy_of_a_change() {
+        let list = RegionList::provisional(["ap", "eu", "us"].map(|name| (region(name), Vec::new())));
+        for (origin, in_ap, in_us, may_leave) in [
+            ("ap", 3, 3, false),
+            ("ap", 5, 3, true),
+            ("ap", 3, 5, true),
+            // The votes of a sealed region are not needed.
+            ("eu", 3, 3, true),
+        ] {
+            let held = changes_from(origin, 5);
+            let reports = [
+                (region("ap"), changes_from(origin, in_ap)),
+                (region("eu"), held.clone()),
+                (region("us"), changes_from(origin, in_us)),
+            ];
+            let result = check_no_last_copy(&list, region("eu"), &held, &reports);
+            assert_eq!(
+                result.is_ok(),
+                may_leave,
+                "{origin}: {in_ap} in ap, {in_us} in us"
+            );
+        }
+    }
 }

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::admin::departure_scan::ChunkScan;
-use crate::admin::departure_survey::{DepartureSurvey, check_applied};
+use crate::admin::departure_survey::{DepartureSurvey, check_applied, check_no_last_copy};
 use crate::admin::durability::DurabilitySurveyor;
 use crate::jobs::{LeaderWorker, OnLeader};
 
@@ -509,19 +509,12 @@ impl DepartureWorker {
     async fn leave(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RequestError> {
         let departures = Arc::clone(&self.departures);
         let local = departures.identity.region;
+        if list.is_sealed(&local) {
+            return self.finish(list).await;
+        }
         // After the survey, no node of this region accepts client writes, so no new chunks can
         // originate here. The survey also fails before any home moves to an unreachable region.
-        let reports = departures.survey(list).await?;
-        if list.is_sealed(&local) {
-            self.sealed.take_if(|(epoch, _)| *epoch != list.epoch());
-            let changes = || FinalChanges::of(local, reports.iter().map(|(_, vectors)| vectors));
-            let (_, changes) = self.sealed.get_or_insert_with(|| (list.epoch(), changes()));
-            check_applied(&reports, local, changes)?;
-            let lost = departures.local_replica.lost_incarnation();
-            return departures
-                .commit(list, list.finish_decommission(local, lost)?, COMMIT_TIMEOUT)
-                .await;
-        }
+        departures.survey(list).await?;
         departures.hand_over(list.successor(local), activity).await?;
         list.require_no_placements(local)?;
         self.wait_for_chunks(list, activity).await?;
@@ -536,6 +529,23 @@ impl DepartureWorker {
             )));
         }
         departures.commit(list, list.seal(local)?, COMMIT_TIMEOUT).await
+    }
+
+    /// Fences this sealed region once the other regions need none of its changes.
+    async fn finish(&mut self, list: &RegionList) -> Result<(), RequestError> {
+        let departures = &self.departures;
+        let local = departures.identity.region;
+        // Read before the survey, so that a healthy origin always reports at least these changes.
+        let held = departures.departure_survey.vectors(local, list.epoch()).await?;
+        let reports = departures.survey(list).await?;
+        self.sealed.take_if(|(epoch, _)| *epoch != list.epoch());
+        let changes = || FinalChanges::of(local, reports.iter().map(|(_, vectors)| vectors));
+        let (_, changes) = self.sealed.get_or_insert_with(|| (list.epoch(), changes()));
+        check_applied(&reports, local, changes)?;
+        check_no_last_copy(list, local, &held, &reports)?;
+        let lost = departures.local_replica.lost_incarnation();
+        let fenced = list.finish_decommission(local, lost)?;
+        departures.commit(list, fenced, COMMIT_TIMEOUT).await
     }
 
     /// Checks that every other voter has the chunks that are in use in this region.

@@ -36,9 +36,34 @@ pub(super) struct Progress(pub(super) BTreeMap<(Option<PlacementName>, Partition
 
 impl Progress {
     pub(super) fn read(world: &World, sites: &[Site]) -> Self {
+        Self::read_if(world, sites, |_, _| true)
+    }
+
+    /// Reads the replicas from which other regions can recover writes. A placement's copy is
+    /// deleted once its region has left, without waiting for a rollback that happens afterward.
+    pub(super) fn read_recoverable(world: &World, sites: &[Site]) -> Self {
+        let is_staying = |site: Site, placement: PlacementName| {
+            let engines = world.placement_engines(site);
+            engines.iter().any(|engine| {
+                engine.copy.name == placement && !engine.handles.peers.list().is_sealed(&site.region)
+            })
+        };
+        Self::read_if(world, sites, |site, placement| {
+            placement.is_none_or(|placement| is_staying(site, placement))
+        })
+    }
+
+    fn read_if(
+        world: &World,
+        sites: &[Site],
+        is_included: impl Fn(Site, Option<PlacementName>) -> bool,
+    ) -> Self {
         let mut progress = Self::default();
         for site in sites {
             for (placement, disk) in stores(world, *site) {
+                if !is_included(*site, placement) {
+                    continue;
+                }
                 for partition in world.partitions().ids() {
                     let vector = read_position(disk.contents(), partition).map(|position| position.vector);
                     progress

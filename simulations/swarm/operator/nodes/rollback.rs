@@ -194,7 +194,7 @@ fn try_kill(world: &mut World, victims: &[Site], live: &[RegionId]) -> Option<Pr
     let members = live.iter().flat_map(|region| world.members_of(*region));
     let survivors: Vec<Site> = members.filter(|site| !victims.contains(site)).collect();
     let writes = Progress::read(world, victims);
-    if !Progress::read(world, &survivors).covers(&writes) {
+    if !Progress::read_recoverable(world, &survivors).covers(&writes) {
         return None;
     }
     let is_synced = survivors

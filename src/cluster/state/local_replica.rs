@@ -12,7 +12,7 @@ use atoll_core::model::time::Tick;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until};
-use atoll_storage::partition::{ReadError, read_value};
+use atoll_storage::partition::{ReadError, read_position, read_value};
 
 use crate::state::continuity::Continuity;
 use crate::state::group_table::GroupTable;
@@ -113,13 +113,30 @@ impl LocalReplica {
         let lost = if self.groups.is_single_node() {
             self.replica().incarnation.0.saturating_sub(1)
         } else {
-            Incarnation::starting_at(self.clock.now(), None).0
+            // An incarnation that started under a fast clock is ahead of the current time.
+            let current = Incarnation::starting_at(self.clock.now(), None);
+            let stored = self.latest_stored_incarnation(store);
+            stored.map_or(current, |stored| stored.max(current)).0
         };
         let lost = self.declared_loss.fetch_max(lost, Ordering::Relaxed).max(lost);
         let mut set = WriteSet::new();
         set.mark_essential();
         set.put(Family::Meta, &meta::declared_loss(), &lost.to_be_bytes());
         store.write(&[set], Durability::Synced)
+    }
+
+    /// Returns this region's latest incarnation with a change in `store`. Skips a partition whose
+    /// position is unreadable, because its resync records the incarnations that it recovers as lost.
+    fn latest_stored_incarnation(&self, store: &dyn Store) -> Option<Incarnation> {
+        let latest_in = |partition| {
+            let position = read_position(store, partition).ok()?;
+            let local = position
+                .vector
+                .iter()
+                .filter(|dot| dot.replica.region == self.region);
+            local.map(|dot| dot.replica.incarnation).max()
+        };
+        self.partitions.ids().filter_map(latest_in).max()
     }
 
     /// Loads the loss that was declared before a restart or a configuration reload.

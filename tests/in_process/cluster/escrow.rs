@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use atoll_node::NodePorts;
 use atoll_storage::bump_incarnation;
@@ -192,6 +193,27 @@ async fn declared_rollback_survives_a_restart_without_writes() {
     sell_until(&cluster[0], 100, "bounded-counter reclaim").await;
     reclaim_from_eu(&cluster[0], 10).await;
     sell_the_last(&cluster[0], 90).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn declared_rollback_covers_an_incarnation_from_a_fast_clock() {
+    let mut fast = Box::pin(regions(1).start()).await;
+    let tomorrow = fast[0].now().plus(Duration::from_hours(24));
+    fast.stop_node("us-1").await;
+    let disk = fast.disk("us-1").clone();
+    bump_incarnation(&*disk.store, Path::new("memory"), tomorrow, None).unwrap();
+    fast.start_nodes(&["us-1"]).await;
+    let writer = fast.node("us-1");
+    writer.write("PUT /v1/data/shop/registers/k", "v").await;
+    let incarnation = writer.handles().local_replica.replica().incarnation;
+    fast.stop().await;
+
+    // Only a region of several nodes derives the declared incarnation from its clock.
+    let cluster = Box::pin(regions(3).start()).await;
+    let replica = &cluster.node("us-1").handles().local_replica;
+    replica.declare_loss(&*disk.store).unwrap();
+    assert_eq!(replica.declared_loss(), Some(incarnation));
     cluster.stop().await;
 }
 

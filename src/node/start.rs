@@ -1,5 +1,6 @@
 //! Starting and stopping a node.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use atoll_cluster::metadata::AccessRules;
 use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::{Incarnation, NodeId, PartitionId, RegionId};
 use atoll_core::model::limits;
 use atoll_net::QuicNetwork;
@@ -242,10 +244,12 @@ impl Node {
         self.reload_storage(cluster).await?;
         let deadline = tokio::time::Instant::now() + self.grace;
         self.server.close(deadline).await;
-        let mut retired = Vec::new();
+        let mut retired = BTreeMap::new();
         if let Some(components) = self.components.take() {
             if mode == ReloadMode::NewIncarnation {
-                retired = raft_incarnations(components.core.handles());
+                for (copy, engine) in running_engines(&components.core) {
+                    retired.insert(copy, raft_incarnations(&engine));
+                }
             }
             finish_requests(&components.core, self.id(), deadline).await;
             // Reject forwarded requests, so that other nodes retry them on the next leader.
@@ -268,7 +272,12 @@ impl Node {
         if let Some(enroller) = &components.core.services().enroller {
             enroller.shared.wait_for_reconnects().await;
         }
-        wait_for_new_incarnations(components.core.handles(), &retired).await;
+        let deadline = tokio::time::Instant::now() + NEW_INCARNATION_TIMEOUT;
+        for (copy, engine) in running_engines(&components.core) {
+            if let Some(retired) = retired.get(&copy) {
+                wait_for_new_incarnations(&engine, retired, deadline).await;
+            }
+        }
         self.server.open(components.core.http_service());
         self.components = Some(components);
         self.servers
@@ -388,6 +397,15 @@ impl Node {
     }
 }
 
+/// Returns the global engine and the running placement engines, each with its copy of a placement.
+fn running_engines(core: &NodeCore) -> Vec<(Option<CopyId>, Arc<EngineState>)> {
+    let mut engines = vec![(None, Arc::clone(core.handles()))];
+    for engine in core.placement_engines().running() {
+        engines.push((Some(engine.copy), Arc::clone(&engine.handles)));
+    }
+    engines
+}
+
 /// Returns the incarnation of each partition. Empty in a single-node region, whose incarnation does
 /// not depend on an election.
 fn raft_incarnations(engine: &EngineState) -> Vec<(PartitionId, Incarnation)> {
@@ -400,12 +418,15 @@ fn raft_incarnations(engine: &EngineState) -> Vec<(PartitionId, Incarnation)> {
 
 /// Waits for the elections that replace the `retired` incarnations. Other regions may discard an
 /// earlier write as a duplicate.
-async fn wait_for_new_incarnations(engine: &EngineState, retired: &[(PartitionId, Incarnation)]) {
+async fn wait_for_new_incarnations(
+    engine: &EngineState,
+    retired: &[(PartitionId, Incarnation)],
+    deadline: tokio::time::Instant,
+) {
     let is_replaced = |&(partition, incarnation): &(PartitionId, Incarnation)| {
         let leader = engine.groups.view(partition).leader;
         leader.is_some_and(|(_, term)| term.incarnation() > incarnation)
     };
-    let deadline = tokio::time::Instant::now() + NEW_INCARNATION_TIMEOUT;
     let replaced = wait_until_before(
         deadline,
         || engine.groups.subscribe(),

@@ -217,7 +217,7 @@ impl Upgrades {
         let reason = match timeout_at(deadline, finalizing).await {
             Ok(Ok(())) => {
                 let result = self.survey().await;
-                // A node may have started meanwhile, or this call has completed an earlier level.
+                // A node may have started since the check, or this call has completed an earlier level.
                 if result.state.active >= result.target {
                     return Ok(result);
                 }

@@ -203,13 +203,16 @@ def proxy_put(deployment):
     yield from transfer.measure(lambda: transfer.streamed)
 
 
-def quorum(deployment, measure=Transfer.measure_objects, backlog_share=0, **topology):
-    """`backlog_share` is the part of the backlog in each write's partition, which must arrive first (decision 0110)."""
+def quorum(deployment, measure=Transfer.measure_objects, backlog_share=0, prefix="", **topology):
+    """Measures `global_quorum` writes to keys that start with `prefix`.
+
+    `backlog_share` is the part of the backlog in each write's partition, which must arrive first (decision 0110).
+    """
     transfer, puts, additions = Transfer(deployment, **topology), [], []
     headers = {"Atoll-Consistency": "global_quorum", "Atoll-Timeout-Ms": 30000, "Content-Type": "application/json"}
 
     def write(durations, method, kind):
-        timed(durations, deployment.source, HTTP_PORT, method, f"/v1/data/small/{kind}/{next(NUMBERS)}", b'{"add": 1}', headers)
+        timed(durations, deployment.source, HTTP_PORT, method, f"/v1/data/small/{kind}/{prefix}{next(NUMBERS)}", b'{"add": 1}', headers)
 
     probes = [partial(write, puts, "PUT", "registers"), partial(write, additions, "POST", "counters")]
     yield from measure(transfer, probes=probes)
@@ -266,6 +269,8 @@ def measure_capped(transfer, **options):
 
 # The URL-encoded hash tag {one}, which keeps all records in one partition.
 ONE_PARTITION = "%7Bone%7D"
+# A hash tag in a different partition. One in 64 untagged keys would wait for the whole backlog.
+OTHER_PARTITION = "%7Btwo%7D"
 SCENARIOS = {
     "objects": objects,
     "read": read,
@@ -281,7 +286,7 @@ SCENARIOS = {
     "proxy-put": proxy_put,
     "quorum": quorum,
     "quorum-records": partial(quorum, measure=partial(Transfer.measure_records, prefix=""), backlog_share=1 / PARTITIONS),
-    "quorum-one-partition": partial(quorum, measure=partial(Transfer.measure_records, prefix=ONE_PARTITION)),
+    "quorum-one-partition": partial(quorum, measure=partial(Transfer.measure_records, prefix=ONE_PARTITION), prefix=OTHER_PARTITION),
     "hub-quorum": partial(quorum, has_hub=True),
     "hub-quorum-records": partial(quorum, measure=partial(Transfer.measure_records, prefix=""), backlog_share=1 / PARTITIONS, has_hub=True),
     "overtake": overtake,

@@ -152,24 +152,27 @@ impl ConfigFile {
             .map_or(ReloadMode::KeepIncarnation, |next| next.mode)
     }
 
-    /// Records the result of applying the pending configuration. On error, the previous
-    /// configuration stays active.
-    pub fn record(&self, result: Result<(), String>) {
+    /// Makes the pending configuration active. `problem` describes a step of the reload that has not
+    /// finished.
+    pub fn record_applied(&self, problem: Option<String>) {
         let mut state = self.state.lock();
         let Some(next) = state.pending.take() else {
             return;
         };
-        match result {
-            Ok(()) => {
-                state.config = next.config;
-                state.entries = next.entries;
-                state.version = next.version;
-                state.certificates = Some(next.certificates);
-                state.auth_key = next.auth_key;
-                state.since = SystemTime::now();
-                state.error = None;
-            }
-            Err(error) => state.error = Some(error),
+        state.config = next.config;
+        state.entries = next.entries;
+        state.version = next.version;
+        state.certificates = Some(next.certificates);
+        state.auth_key = next.auth_key;
+        state.since = SystemTime::now();
+        state.error = problem;
+    }
+
+    /// Discards the pending configuration. The previous configuration stays active.
+    pub fn record_failure(&self, error: String) {
+        let mut state = self.state.lock();
+        if state.pending.take().is_some() {
+            state.error = Some(error);
         }
     }
 

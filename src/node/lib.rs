@@ -27,7 +27,8 @@
 //! # Modules
 //!
 //! - `start`, `open`, `encryption`, `cold`, `servers`, `reloadable_server`: process resources.
-//! - `options`, `configuration`, `access`, `open_files`: startup settings and reloads.
+//! - `options`, `configuration`, `access`, `open_files`, `forced_incarnation`: startup settings
+//!   and reloads.
 //! - `node_core`, `ports`, `hooks`, `fence`: the part of a node that runs on abstract ports.
 //! - `engine`, `bootstrap`, `peers`, `wiring`, `placements`: the construction of engines.
 //! - `peer_requests`: authorization and dispatch of requests from other nodes.
@@ -55,6 +56,7 @@ mod configuration;
 mod encryption;
 mod engine;
 mod fence;
+mod forced_incarnation;
 mod hooks;
 #[doc(hidden)]
 pub mod internals;

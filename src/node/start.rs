@@ -1,19 +1,16 @@
 //! Starting and stopping a node.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_auth::audit::{AuditCall, AuditLog};
-use atoll_cluster::EngineState;
 use atoll_cluster::metadata::AccessRules;
 use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::FeatureLevel;
-use atoll_core::model::cluster::placement::CopyId;
-use atoll_core::model::ids::{Incarnation, NodeId, PartitionId, RegionId};
+use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::limits;
 use atoll_net::QuicNetwork;
 use atoll_net::certificates::HttpsCertificate;
@@ -21,7 +18,6 @@ use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::{Store, StoreError};
 use atoll_runtime::env::{Clock as _, Network as _, SystemClock, SystemEntropy, error_chain};
 use atoll_runtime::supervision::Supervisor;
-use atoll_runtime::wait::wait_until_before;
 use atoll_services::admin::{ConfigProvider, EncryptionAdmin, ReloadMode};
 use atoll_services::backup::system_io;
 use atoll_services::cdc::sink::NetworkSinks;
@@ -35,6 +31,7 @@ use crate::access::access_rules;
 use crate::cold;
 use crate::encryption::{ActiveDataKey, KeyDirectories};
 use crate::fence::CommitGate;
+use crate::forced_incarnation::RetiredIncarnations;
 use crate::hooks::NodeHooks;
 use crate::metrics::NodeMetrics;
 use crate::node_core::NodeCore;
@@ -51,9 +48,6 @@ use crate::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_thr
 /// Interval between checks for in-flight requests during a stop. Polling keeps notifications out of
 /// the request path.
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Maximum time for which a reload queues requests until a forced new incarnation has started.
-const NEW_INCARNATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The hook of [`Node::start_with`].
 pub type BeforeServing =
@@ -102,6 +96,8 @@ pub struct Node {
     /// Write fence of the components that a reload has stopped. Retained until their pending writes
     /// are known to be durable.
     unflushed: Option<Arc<CommitGate>>,
+    /// Incarnations that a reload has retired, but that no election had replaced when it ended.
+    retired: Option<RetiredIncarnations>,
     server: Arc<ReloadableServer>,
     servers: Servers,
     drain: Duration,
@@ -216,6 +212,7 @@ impl Node {
             resources,
             components: Some(components),
             unflushed: None,
+            retired: None,
             server,
             servers,
             drain: cluster.http.drain,
@@ -227,7 +224,7 @@ impl Node {
     /// process, store and HTTP listener stay up, and requests are queued in the meantime. The
     /// caller must have checked that the change is safe for the stored data
     /// ([`ClusterConfig::validate_reload`]). [`ReloadMode::NewIncarnation`] has the effect of
-    /// [`NodeOptions::new_incarnation`].
+    /// [`NodeOptions::new_incarnation`]; check [`Self::is_incarnation_pending`] afterward.
     ///
     /// After an error, the node may not be serving. The caller can then reload the previous
     /// configuration.
@@ -244,12 +241,12 @@ impl Node {
         self.reload_storage(cluster).await?;
         let deadline = tokio::time::Instant::now() + self.grace;
         self.server.close(deadline).await;
-        let mut retired = BTreeMap::new();
         if let Some(components) = self.components.take() {
-            if mode == ReloadMode::NewIncarnation {
-                for (copy, engine) in running_engines(&components.core) {
-                    retired.insert(copy, raft_incarnations(&engine));
-                }
+            // An ordinary reload must not cancel a forced incarnation that has not started yet.
+            let earlier = self.retired.take();
+            let is_pending = earlier.is_some_and(|earlier| earlier.are_in_use(&components.core));
+            if mode == ReloadMode::NewIncarnation || is_pending {
+                self.retired = RetiredIncarnations::of(&components.core);
             }
             finish_requests(&components.core, self.id(), deadline).await;
             // Reject forwarded requests, so that other nodes retry them on the next leader.
@@ -264,7 +261,7 @@ impl Node {
             fence.close().await?;
             self.unflushed = None;
         }
-        if mode == ReloadMode::NewIncarnation {
+        if mode == ReloadMode::NewIncarnation || self.retired.is_some() {
             self.resources.force_new_incarnation().await?;
         }
         let network = rebind(cluster, &self.resources.options, &self.resources.supervisor).await?;
@@ -272,11 +269,10 @@ impl Node {
         if let Some(enroller) = &components.core.services().enroller {
             enroller.shared.wait_for_reconnects().await;
         }
-        let deadline = tokio::time::Instant::now() + NEW_INCARNATION_TIMEOUT;
-        for (copy, engine) in running_engines(&components.core) {
-            if let Some(retired) = retired.get(&copy) {
-                wait_for_new_incarnations(&engine, retired, deadline).await;
-            }
+        if let Some(retired) = &self.retired
+            && retired.wait_until_replaced(&components.core).await
+        {
+            self.retired = None;
         }
         self.server.open(components.core.http_service());
         self.components = Some(components);
@@ -285,6 +281,11 @@ impl Node {
         self.drain = cluster.http.drain;
         self.grace = cluster.http.shutdown_grace;
         Ok(())
+    }
+
+    /// Returns whether the last reload ended before a forced new incarnation had started everywhere.
+    pub fn is_incarnation_pending(&self) -> bool {
+        self.retired.is_some()
     }
 
     /// Applies the disks and the cold tier of a new configuration. Changes nothing on error.
@@ -394,48 +395,6 @@ impl Node {
         };
         let _ = tokio::task::spawn_blocking(close).await;
         tracing::info!(node = %id, "stopped");
-    }
-}
-
-/// Returns the global engine and the running placement engines, each with its copy of a placement.
-fn running_engines(core: &NodeCore) -> Vec<(Option<CopyId>, Arc<EngineState>)> {
-    let mut engines = vec![(None, Arc::clone(core.handles()))];
-    for engine in core.placement_engines().running() {
-        engines.push((Some(engine.copy), Arc::clone(&engine.handles)));
-    }
-    engines
-}
-
-/// Returns the incarnation of each partition. Empty in a single-node region, whose incarnation does
-/// not depend on an election.
-fn raft_incarnations(engine: &EngineState) -> Vec<(PartitionId, Incarnation)> {
-    if engine.groups.is_single_node() {
-        return Vec::new();
-    }
-    let current = |partition| (partition, engine.local_replica.replica_for(partition).incarnation);
-    engine.partitions.ids().map(current).collect()
-}
-
-/// Waits for the elections that replace the `retired` incarnations. Other regions may discard an
-/// earlier write as a duplicate.
-async fn wait_for_new_incarnations(
-    engine: &EngineState,
-    retired: &[(PartitionId, Incarnation)],
-    deadline: tokio::time::Instant,
-) {
-    let is_replaced = |&(partition, incarnation): &(PartitionId, Incarnation)| {
-        let leader = engine.groups.view(partition).leader;
-        leader.is_some_and(|(_, term)| term.incarnation() > incarnation)
-    };
-    let replaced = wait_until_before(
-        deadline,
-        || engine.groups.subscribe(),
-        || retired.iter().all(is_replaced),
-    );
-    if !replaced.await {
-        tracing::warn!(
-            "some partitions have not started the new incarnation yet; start all nodes of the region"
-        );
     }
 }
 

@@ -35,6 +35,9 @@ const PROVISION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Shorter than a client's timeout, because the operator must connect to start the restore.
 const PROVISION_TIMEOUT_BEFORE_RESTORE: Duration = Duration::from_secs(3);
 
+const INCARNATION_PENDING: &str = "some partitions may still accept writes under the previous incarnation: \
+    start all nodes of the region, check `atoll status`, and repeat `atoll config reload --new-incarnation`";
+
 /// Arguments of `atoll serve`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
@@ -458,7 +461,11 @@ async fn reload_or_roll_back(
     let Err(error) = node.reload(next, file.reload_mode()).await else {
         tracing::info!(node = %id, "reloaded regions.toml and the certificates");
         warn_if_unencrypted(next, id);
-        file.record(Ok(()));
+        let problem = node.is_incarnation_pending().then_some(INCARNATION_PENDING);
+        if let Some(problem) = problem {
+            tracing::warn!(node = %id, "{problem}");
+        }
+        file.record_applied(problem.map(str::to_owned));
         return Ok(true);
     };
     let reason = error_chain(&error);
@@ -467,7 +474,7 @@ async fn reload_or_roll_back(
     if !matches!(error, StartError::AuthKeyInUse(_)) {
         node.reload(previous, ReloadMode::KeepIncarnation).await?;
     }
-    file.record(Err(reason));
+    file.record_failure(reason);
     Ok(false)
 }
 

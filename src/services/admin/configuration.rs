@@ -18,7 +18,7 @@ pub struct ConfigurationView {
     pub since: SystemTime,
     /// Version that is being applied, if any.
     pub next: Option<String>,
-    /// Reason why the most recently read configuration was not applied.
+    /// Reason why the last reload did not complete.
     pub error: Option<String>,
     /// The settings that are given explicitly. Empty if their sources are unknown.
     pub settings: Vec<Setting>,

@@ -149,6 +149,30 @@ async fn reload_starts_a_new_incarnation_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the timeout of an election"]
+async fn reload_fails_until_the_new_incarnation_has_started() {
+    let cluster = Cluster::builder().regions(1).nodes(3).start().await;
+    let us = cluster.nodes_of("us-east");
+    let reload = || {
+        atoll(&[
+            "config",
+            "reload",
+            "--new-incarnation",
+            "--endpoint",
+            &us[0].url(),
+        ])
+    };
+    write(&us[0], "early", "local_quorum").await;
+    stop(&us[1..]).await;
+    let output = reload().expect(1).stdout;
+    assert!(output.contains("previous incarnation"), "{output}");
+    start(&us[1..], &[]).await;
+    reload().expect(0);
+    write(&us[0], "late", "local_quorum").await;
+    assert_recovered(&cluster, 2 * WRITES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restored_follower_catches_up_while_the_region_is_idle() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
     let (restored, intact) = cluster.nodes().split_at(1);

@@ -87,7 +87,7 @@ fn text(configuration: &Configuration) -> String {
         text.push_str(&format!("; {next} is being applied"));
     }
     if let Some(error) = &configuration.error {
-        text.push_str(&format!("\nthe last reload was not applied: {error}"));
+        text.push_str(&format!("\nthe last reload did not complete: {error}"));
     }
     text
 }

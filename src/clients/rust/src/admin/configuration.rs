@@ -17,7 +17,7 @@ pub struct Configuration {
     pub since: String,
     /// The version that is being applied, or null if no reload is in progress.
     pub next: Option<String>,
-    /// The reason why the last reload was not applied, or null if it succeeded.
+    /// The reason why the last reload did not complete, or null if it succeeded.
     pub error: Option<String>,
     /// The settings that are given explicitly. All other settings have their default values. Empty
     /// for `atoll dev`.

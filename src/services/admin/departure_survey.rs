@@ -102,10 +102,11 @@ pub(super) fn check_no_last_copy(
         .filter(|(region, _)| *region != leaving && list.is_voter(region))
         .map(|(_, vectors)| vectors)
         .collect();
+    let held = list.without_abandoned(held);
     let regions = list.entries().iter().map(|entry| entry.id);
     for origin in regions.filter(|origin| *origin != leaving) {
         let kept = FinalChanges::of(origin, remaining.iter().copied());
-        let missing = FinalChanges::of(origin, [held]).count_beyond(&kept);
+        let missing = FinalChanges::of(origin, [&held]).count_beyond(&kept);
         if missing > 0 {
             let reason = format!("no other region has fetched {missing} changes from {origin} yet");
             return Err(RequestError::unavailable(reason));
@@ -396,7 +397,8 @@ impl DepartureSurvey {
     /// Checks that every other voter has the changes and the chunks that this region has now.
     pub(crate) async fn check_shipped(&self) -> Result<(), RequestError> {
         let list = self.peers.list();
-        let local = self.drained_vectors(list.epoch()).await?;
+        let held = self.drained_vectors(list.epoch()).await?;
+        let local = list.without_abandoned(&held);
         let voters: Vec<RegionId> = list.voters().collect();
         for region in voters {
             let deadline = Instant::now() + SHIPPING_TIMEOUT;
@@ -640,6 +642,20 @@ mod tests {
                 may_leave,
                 "{origin}: {in_ap} in ap, {in_us} in us"
             );
+        }
+    }
+
+    #[test]
+    fn leaving_region_waits_only_for_the_final_changes_of_a_removed_region() {
+        let initial = RegionList::provisional(["ap", "eu", "us"].map(|name| (region(name), Vec::new())));
+        let evicting = initial.recorded().evict(region("ap"), region("us")).unwrap();
+        let changes = FinalChanges::of(region("ap"), [&changes_from("ap", 3)]);
+        let list = evicting.remove(region("ap"), &changes).unwrap();
+        let held = changes_from("ap", 5);
+        for (in_us, may_leave) in [(3, true), (2, false)] {
+            let reports = [(region("us"), changes_from("ap", in_us))];
+            let result = check_no_last_copy(&list, region("eu"), &held, &reports);
+            assert_eq!(result.is_ok(), may_leave, "{in_us} in us");
         }
     }
 }

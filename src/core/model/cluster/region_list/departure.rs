@@ -326,6 +326,28 @@ impl RegionList {
         is_former && change.seq > changes.last_seq(incarnation, partition)
     }
 
+    /// Returns `vectors` without the abandoned changes, which no other region accepts.
+    #[must_use]
+    pub fn without_abandoned(&self, vectors: &RegionVectors) -> RegionVectors {
+        let retain = |(&partition, vector): (&PartitionId, &VersionVector)| {
+            let dots = vector.iter().map(|dot| self.last_retained(partition, dot));
+            (partition, dots.collect())
+        };
+        vectors.iter().map(retain).collect()
+    }
+
+    /// Returns the last change up to `change` that is not abandoned, with sequence number 0 if there
+    /// is none.
+    fn last_retained(&self, partition: PartitionId, mut change: Dot) -> Dot {
+        let ReplicaId { region, incarnation } = change.replica;
+        if self.is_abandoned(partition, &change)
+            && let Some((_, changes)) = self.departed().find(|(entry, _)| entry.id == region)
+        {
+            change.seq = changes.last_seq(incarnation, partition);
+        }
+        change
+    }
+
     /// Returns whether `vector` covers the final changes of all removed regions in `partition`.
     #[must_use]
     pub fn has_final_changes(&self, partition: PartitionId, vector: &VersionVector) -> bool {

@@ -41,6 +41,8 @@ struct State {
     error: Option<String>,
     /// Whether the cluster has changed settings that are read only at startup.
     needs_restart: bool,
+    /// Whether the last reload was applied with an unfinished step, which the next reload repeats.
+    is_incomplete: bool,
 }
 
 /// A validated configuration that has not been applied yet.
@@ -119,6 +121,7 @@ impl ConfigFile {
             pending: None,
             error: None,
             needs_restart: false,
+            is_incomplete: false,
         };
         Arc::new(Self {
             region,
@@ -165,6 +168,7 @@ impl ConfigFile {
         state.certificates = Some(next.certificates);
         state.auth_key = next.auth_key;
         state.since = SystemTime::now();
+        state.is_incomplete = problem.is_some();
         state.error = problem;
     }
 
@@ -279,6 +283,7 @@ impl ConfigFile {
         let version = version_of(&config);
         // Skip the reload if nothing has changed.
         if mode == ReloadMode::NewIncarnation
+            || state.is_incomplete
             || version != state.version
             || state
                 .certificates

@@ -44,7 +44,7 @@ impl RetiredIncarnations {
     pub(crate) fn are_in_use(&self, core: &NodeCore) -> bool {
         running_engines(core).iter().any(|(copy, engine)| {
             let retired = self.0.get(copy);
-            retired.is_some_and(|retired| !are_replaced(engine, retired))
+            retired.is_none_or(|retired| !are_replaced(engine, retired))
         })
     }
 

@@ -303,7 +303,7 @@ fn render_shared_config(page: &mut MetricsPage, engine: &EngineComponents) {
         .map(|enroller| &enroller.shared.store);
     page.help("Revision of the cluster's shared configuration on this node; 0 if it is not shared")
         .gauge("config_revision", store.map_or(0, |store| store.revision()));
-    page.help("1 if this node could not apply its most recent configuration")
+    page.help("1 if this node could not complete its most recent configuration reload")
         .gauge(
             "config_failed",
             u8::from(engine.services.node_admin.configuration().error.is_some()),

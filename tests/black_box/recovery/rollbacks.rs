@@ -151,23 +151,21 @@ async fn reload_starts_a_new_incarnation_on_request() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for the timeout of an election"]
 async fn reload_fails_until_the_new_incarnation_has_started() {
-    let cluster = Cluster::builder().regions(1).nodes(3).start().await;
+    let cluster = Cluster::builder().regions(1).nodes(5).start().await;
     let us = cluster.nodes_of("us-east");
-    let reload = || {
-        atoll(&[
-            "config",
-            "reload",
-            "--new-incarnation",
-            "--endpoint",
-            &us[0].url(),
-        ])
-    };
+    let url = us[0].url();
+    let forced = ["config", "reload", "--new-incarnation"];
+    let run = |args: &[&str]| atoll(&[args, &["--endpoint", &url]].concat());
+    run(&["placement", "create", "home", "us-east"]).expect(0);
     write(&us[0], "early", "local_quorum").await;
+    run(&forced).expect(0);
     stop(&us[1..]).await;
-    let output = reload().expect(1).stdout;
+    let output = run(&forced).expect(1).stdout;
     assert!(output.contains("previous incarnation"), "{output}");
+    // An ordinary reload must neither cancel the new incarnation nor clear the error.
+    run(&["config", "reload"]).expect(1);
     start(&us[1..], &[]).await;
-    reload().expect(0);
+    run(&forced).expect(0);
     write(&us[0], "late", "local_quorum").await;
     assert_recovered(&cluster, 2 * WRITES).await;
 }

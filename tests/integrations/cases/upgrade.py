@@ -290,6 +290,8 @@ class Upgrade(AllFeatures):
             if binary == self.new:
                 cli(first, "backup", "restore", "--all", "--yes", *login)
             else:
+                # Unlike later releases, 1.0.0 rejects the command until the regions have connected.
+                until("1.0.0 has a region list", lambda: cli_json(first, "region", "list", *login)["epoch"] > 0)
                 cli(first, "placement", "create", "atlantic", EAST, WEST, "--partitions", 2, *login)
                 for backup, _ in BACKUPS:
                     restore(first, *backup, "--all", *login)

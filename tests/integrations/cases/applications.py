@@ -290,21 +290,24 @@ def delta(sandbox):
     def read(node):
         return deltalake.DeltaTable(location, storage_options=storage(node)).to_pyarrow_table()
 
-    def create_and_append(index):
-        node = cluster.nodes[index]
-        # Only one concurrent creation succeeds, as on Amazon S3. The other regions must then find
-        # the table at once.
+    def create(node):
+        # Only one concurrent creation writes version 0, and the other regions must then find the
+        # table at once. delta-rs may repeat a rejected creation as a later version with another ID.
         with contextlib.suppress(deltalake.exceptions.DeltaError):
             deltalake.DeltaTable.create(location, row(0).schema, storage_options=storage(node))
-        table_id = deltalake.DeltaTable(location, storage_options=storage(node)).metadata().id
+        return deltalake.DeltaTable(location, version=0, storage_options=storage(node)).metadata().id
+
+    def append_and_read(index):
+        node = cluster.nodes[index]
         for number in range(index, COMMITS - 1, len(cluster.nodes)):
             append(node, number)
             check(number in read(node)["number"].to_pylist(), f"{node.region} cannot read its commit {number}")
-        return table_id
 
     with ThreadPoolExecutor(len(cluster.nodes)) as pool:
-        table_ids = set(pool.map(create_and_append, range(len(cluster.nodes))))
-    check(len(table_ids) == 1, f"the regions created different tables: {table_ids}")
+        table_ids = set(pool.map(create, cluster.nodes))
+        check(len(table_ids) == 1, f"the regions created different tables: {table_ids}")
+        # A repeated creation changes the metadata, which fails a concurrent append on any store.
+        list(pool.map(append_and_read, range(len(cluster.nodes))))
     append(third, COMMITS - 1)
     check_rows(third, read(third), COMMITS)
     with isolated(cluster, third):

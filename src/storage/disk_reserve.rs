@@ -8,11 +8,17 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use atoll_core::model::limits;
 use atoll_runtime::env::store::{DiskSpace, ReserveShare, StoreError, WriteSet};
+
+/// Time from the start of a shortage during which writes wait for a compaction to release space.
+/// Shorter than the five seconds after which a disk counts as stalled.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
+/// Interval between checks for the end of a compaction, for which RocksDB has no notification.
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy)]
 struct Reading {
@@ -39,6 +45,8 @@ pub(crate) struct DiskReserve {
     rejected_bytes: AtomicU64,
     /// Bytes written since the whole reserve was last free.
     charged_bytes: AtomicU64,
+    /// Start of the current shortage, in which less than an eighth of the reserve is free.
+    shortage_since: Mutex<Option<Instant>>,
 }
 
 impl DiskReserve {
@@ -49,6 +57,7 @@ impl DiskReserve {
             reading: Mutex::new(None),
             charged_bytes: AtomicU64::new(0),
             rejected_bytes: AtomicU64::new(0),
+            shortage_since: Mutex::new(None),
         }
     }
 
@@ -78,10 +87,67 @@ impl DiskReserve {
     }
 
     /// Admits a write, or rejects it with [`StoreError::DiskFull`].
-    pub(super) fn admit(&self, sets: &[WriteSet]) -> Result<(), StoreError> {
+    ///
+    /// A compaction deletes its input only after writing its output, which can fill the volume.
+    /// Writes with at least the share of deletes then block while `is_compacting` returns `true`.
+    /// All writes of one shortage share the [`COMPACTION_TIMEOUT`].
+    pub(super) fn admit(
+        &self,
+        sets: &[WriteSet],
+        is_compacting: impl Fn() -> bool,
+    ) -> Result<(), StoreError> {
         let bytes: u64 = sets.iter().map(|set| set.size_bytes() as u64).sum();
-        let share = sets.iter().map(WriteSet::reserve_share).min();
-        self.admit_bytes(bytes, share.unwrap_or(ReserveShare::None))
+        let shares = sets.iter().map(WriteSet::reserve_share);
+        let share = shares.min().unwrap_or(ReserveShare::None);
+        let admitted = self.admit_bytes(bytes, share);
+        if admitted.is_ok() || !self.has_unused_share(bytes, share) {
+            return admitted;
+        }
+        loop {
+            // In this order, a compaction that ends between the two checks is not missed.
+            let may_wait = self.is_shortage_within(COMPACTION_TIMEOUT) && is_compacting();
+            self.invalidate_reading();
+            let admitted = self.admit_bytes(bytes, share);
+            if admitted.is_ok() || !may_wait {
+                return admitted;
+            }
+            std::thread::sleep(COMPACTION_POLL_INTERVAL);
+        }
+    }
+
+    /// Returns whether [`Self::admit`] would admit a small write, or wait for a compaction.
+    pub(super) fn may_admit(&self, share: ReserveShare, is_compacting: impl Fn() -> bool) -> bool {
+        if self.admit_bytes(0, share).is_ok() {
+            return true;
+        }
+        if !self.has_unused_share(0, share) {
+            return false;
+        }
+        // Leaves time for the write, because a failed Raft append costs more than a rejection.
+        if self.is_shortage_within(COMPACTION_TIMEOUT / 2) && is_compacting() {
+            return true;
+        }
+        // The cached reading may be from a compaction that has just ended.
+        self.invalidate_reading();
+        self.admit_bytes(0, share).is_ok()
+    }
+
+    /// Returns whether there is a shortage that started less than `duration` ago.
+    fn is_shortage_within(&self, duration: Duration) -> bool {
+        self.shortage_since()
+            .is_some_and(|since| since.elapsed() < duration)
+    }
+
+    fn shortage_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.shortage_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether `share` is at least that of deletes, and this store's writes have left room
+    /// for `bytes` in it.
+    fn has_unused_share(&self, bytes: u64, share: ReserveShare) -> bool {
+        let reserve_bytes = self.reserve_bytes();
+        let charged = self.charged_bytes.load(Ordering::Relaxed) + bytes;
+        share >= ReserveShare::Deletion && reserve_bytes.saturating_sub(charged) >= share.floor(reserve_bytes)
     }
 
     /// Returns whether a write of `bytes` is within its share of the reserve.
@@ -91,15 +157,12 @@ impl DiskReserve {
     /// reserve is free.
     fn fits(&self, free_bytes: u64, bytes: u64, share: ReserveShare) -> bool {
         let reserve_bytes = self.reserve_bytes();
-        let mut remaining = free_bytes.saturating_sub(bytes);
-        if share >= ReserveShare::Deletion && remaining >= reserve_bytes / 8 {
-            let charged = self.charged_bytes.load(Ordering::Relaxed) + bytes;
-            remaining = remaining.max(reserve_bytes.saturating_sub(charged));
-        }
+        let remaining = free_bytes.saturating_sub(bytes);
         remaining >= share.floor(reserve_bytes)
+            || (remaining >= reserve_bytes / 8 && self.has_unused_share(bytes, share))
     }
 
-    pub(super) fn admit_bytes(&self, bytes: u64, share: ReserveShare) -> Result<(), StoreError> {
+    fn admit_bytes(&self, bytes: u64, share: ReserveShare) -> Result<(), StoreError> {
         let is_below_reserve = |reading: &Reading| !self.fits(reading.estimate_bytes(), bytes, share);
         let mut slot = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let mut reading = match *slot {
@@ -111,6 +174,11 @@ impl DiskReserve {
             reading = self.read()?;
         }
         let rejected = is_below_reserve(&reading);
+        if reading.estimate_bytes().saturating_sub(bytes) >= self.reserve_bytes() / 8 {
+            *self.shortage_since() = None;
+        } else {
+            self.shortage_since().get_or_insert_with(Instant::now);
+        }
         if !rejected {
             reading.written_bytes += bytes;
             self.charged_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -141,7 +209,7 @@ impl DiskReserve {
                 self.check(rejected_bytes)?;
                 self.rejected_bytes.store(0, Ordering::Relaxed);
             }
-            return self.admit(&[]);
+            return self.admit_bytes(0, ReserveShare::None);
         }
         let free_bytes = self.free_bytes()?;
         // `<`: the same boundary as in `admit`.
@@ -209,7 +277,7 @@ mod tests {
     fn write_into_reserve_is_rejected_until_space_is_available() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = DiskReserve::new(dir.path().to_owned(), u64::MAX);
-        let error = reserve.admit(&[set_with_size(10)]).unwrap_err();
+        let error = reserve.admit(&[set_with_size(10)], || false).unwrap_err();
         assert!(
             matches!(
                 error,
@@ -221,26 +289,58 @@ mod tests {
             "{error}"
         );
         reserve.set_reserve_bytes(0);
-        reserve.admit(&[set_with_size(10)]).unwrap();
+        reserve.admit(&[set_with_size(10)], || false).unwrap();
     }
 
     #[test]
     fn disk_is_full_until_a_rejected_write_fits() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = DiskReserve::new(dir.path().to_owned(), u64::MAX);
-        reserve.admit(&[set_with_size(10)]).unwrap_err();
+        reserve.admit(&[set_with_size(10)], || false).unwrap_err();
         assert!(reserve.rejected_bytes.load(Ordering::Relaxed) >= 10);
 
         // Other processes change the free space, so simulate a write that exceeds any volume.
         reserve.rejected_bytes.store(u64::MAX, Ordering::Relaxed);
         reserve.set_reserve_bytes(1);
-        reserve.admit(&[set_with_size(10)]).unwrap();
+        reserve.admit(&[set_with_size(10)], || false).unwrap();
         assert!(matches!(reserve.check(0), Err(StoreError::DiskFull { .. })));
 
         reserve.set_reserve_bytes(0);
         reserve.check(0).unwrap();
         reserve.set_reserve_bytes(1);
         reserve.check(0).unwrap();
+    }
+
+    #[test]
+    fn deletes_wait_for_a_compaction_at_the_start_of_a_shortage() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = DiskReserve::new(dir.path().to_owned(), u64::MAX);
+        let mut trim = WriteSet::new();
+        trim.delete_range(Family::Log, b"a", b"b");
+        let trim = [trim];
+        assert!(reserve.may_admit(ReserveShare::Deletion, || true));
+        assert!(!reserve.may_admit(ReserveShare::Deletion, || false));
+        assert!(!reserve.may_admit(ReserveShare::Remote, || true));
+        reserve
+            .admit(&[set_with_size(10)], || unreachable!())
+            .unwrap_err();
+        reserve.admit(&trim, || false).unwrap_err();
+
+        let checks = AtomicU64::new(0);
+        let is_compacting = || {
+            let has_ended = checks.fetch_add(1, Ordering::Relaxed) == 2;
+            if has_ended {
+                reserve.set_reserve_bytes(0);
+            }
+            !has_ended
+        };
+        reserve.admit(&trim, is_compacting).unwrap();
+        assert_eq!(*reserve.shortage_since(), None);
+
+        reserve.set_reserve_bytes(u64::MAX);
+        *reserve.shortage_since() = Instant::now().checked_sub(COMPACTION_TIMEOUT);
+        assert!(!reserve.may_admit(ReserveShare::Deletion, || true));
+        reserve.admit(&trim, || unreachable!()).unwrap_err();
     }
 
     #[test]
@@ -267,9 +367,9 @@ mod tests {
         reserve.set_reserve_bytes(free_bytes + free_bytes / 2);
         let mut trim = WriteSet::new();
         trim.delete_range(Family::Log, b"a", b"b");
-        reserve.admit(std::slice::from_ref(&trim)).unwrap();
-        assert!(reserve.admit(&[set_with_size(1)]).is_err());
-        assert!(reserve.admit(&[trim, set_with_size(1)]).is_err());
+        reserve.admit(std::slice::from_ref(&trim), || false).unwrap();
+        assert!(reserve.admit(&[set_with_size(1)], || false).is_err());
+        assert!(reserve.admit(&[trim, set_with_size(1)], || false).is_err());
     }
 
     #[test]
@@ -280,9 +380,9 @@ mod tests {
         let mut urgent = set_with_size(1);
         urgent.mark_urgent();
         reserve.set_reserve_bytes(free_bytes + free_bytes / 8);
-        reserve.admit(std::slice::from_ref(&urgent)).unwrap();
-        assert!(reserve.admit(&[set_with_size(1)]).is_err());
+        reserve.admit(std::slice::from_ref(&urgent), || false).unwrap();
+        assert!(reserve.admit(&[set_with_size(1)], || false).is_err());
         reserve.set_reserve_bytes(free_bytes * 16);
-        assert!(reserve.admit(&[urgent]).is_err());
+        assert!(reserve.admit(&[urgent], || false).is_err());
     }
 }

@@ -359,7 +359,8 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns whether a small write may still use `share` of the disk reserve.
+    /// Returns whether a small write may still use `share` of the disk reserve. The write may first
+    /// have to wait a few seconds for a compaction to release the space.
     fn has_reserve(&self, _share: ReserveShare) -> bool {
         true
     }

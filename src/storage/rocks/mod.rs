@@ -237,6 +237,15 @@ impl RocksStore {
         current().ok_or(StoreError::Closed)
     }
 
+    /// Returns whether a compaction is running. Does not wait for a reopen.
+    fn is_compacting(&self) -> bool {
+        let Ok(engine) = self.engine.try_read() else {
+            return false;
+        };
+        let running = |db: &Arc<DB>| db.property_int_value("rocksdb.num-running-compactions");
+        matches!(engine.as_ref().map(running), Some(Ok(Some(1..))))
+    }
+
     #[cfg(test)]
     pub(super) fn database(&self) -> Result<Arc<DB>, StoreError> {
         self.engine()
@@ -446,7 +455,7 @@ impl Store for RocksStore {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
-        self.reserve.admit(sets)?;
+        self.reserve.admit(sets, || self.is_compacting())?;
         let written = loop {
             self.recover()?;
             let db = self.engine()?;
@@ -470,7 +479,7 @@ impl Store for RocksStore {
     }
 
     fn has_reserve(&self, share: ReserveShare) -> bool {
-        self.reserve.admit_bytes(0, share).is_ok()
+        self.reserve.may_admit(share, || self.is_compacting())
     }
 
     fn disk_space(&self) -> Option<DiskSpace> {

@@ -227,6 +227,47 @@ fn reserve_prevents_disk_exhaustion() {
 }
 
 #[test]
+fn deletes_wait_for_a_compaction_that_fills_the_disk() {
+    const MIB: u64 = 1024 * 1024;
+    let Some(volume) = SmallVolume::mount(96) else {
+        println!("skipped: mounting a small volume is not allowed here");
+        return;
+    };
+    let (store, _) = open(volume.path());
+    let db = store.database().unwrap();
+    let rows = handle(&db, Family::Rows);
+    // Two overlapping files of 20 MiB each leave 16 MiB free at the end of their compaction.
+    db.set_options_cf(rows, &[("disable_auto_compactions", "true")])
+        .unwrap();
+    let mut without_wal = rocksdb::WriteOptions::default();
+    without_wal.disable_wal(true);
+    let mut random = blake3::Hasher::new().finalize_xof();
+    let mut value = vec![0; 1024 * 1024];
+    for file in 0..2 {
+        for key in 0..20 {
+            random.fill(&mut value);
+            db.put_cf_opt(rows, [key, file], &value, &without_wal).unwrap();
+        }
+        db.flush_cf(rows).unwrap();
+    }
+    let mut trim = WriteSet::new();
+    trim.delete_range(Family::Log, b"a", b"b");
+    let trim = [trim];
+    std::thread::scope(|scope| {
+        let compaction = scope.spawn(|| {
+            let rows = handle(&db, Family::Rows);
+            db.compact_range_cf(rows, None::<&[u8]>, None::<&[u8]>);
+        });
+        while !compaction.is_finished() {
+            // An eighth of the reserve is 32 MiB. The call also discards the cached reading.
+            store.set_disk_reserve_bytes(256 * MIB);
+            assert!(store.has_reserve(ReserveShare::Deletion));
+            store.write(&trim, Durability::Deferred).unwrap();
+        }
+    });
+}
+
+#[test]
 fn stalled_write_fails_when_a_flush_finds_a_full_disk() {
     const MIB: usize = 1024 * 1024;
     let Some(volume) = SmallVolume::mount(96) else {

@@ -52,11 +52,11 @@ def payload(size):
 class Transfer:
     """Generates load on a deployment, and measures the data that reaches its target."""
 
-    def __init__(self, deployment, warm_up_share=WARM_UP_SHARE, **topology):
+    def __init__(self, deployment, **topology):
         deployment.start(**topology)
         self.deployment, self.link, self.options = deployment, deployment.link, deployment.options
         self.source, self.target = deployment.source, deployment.target
-        self.warm_up = self.options.seconds * warm_up_share
+        self.warm_up = self.options.seconds * WARM_UP_SHARE
         # Enough data to fill the link until the measurement ends.
         self.total_mib = self.link.bytes_in(self.warm_up + self.options.seconds) // MIB + 1
         self.object_size = self.options.object_kib * 1024
@@ -189,10 +189,8 @@ def resync_objects(deployment):
     yield from transfer.measure(deployment.object_bytes)
 
 
-def read(deployment, has_hub=False, **topology):
-    # A download's window grows as its chunks arrive, which takes twice as long over two links.
-    links = 2 if has_hub else 1
-    transfer = Transfer(deployment, links * WARM_UP_SHARE, has_hub=has_hub, **topology)
+def read(deployment, **topology):
+    transfer = Transfer(deployment, **topology)
     with deployment.source_paused():
         transfer.put_large_object()
     transfer.start_download()

@@ -9,7 +9,7 @@ use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::tables::{SystemRecord, SystemTable};
 use atoll_core::model::RequestError;
-use atoll_core::model::causality::{Consistency, Frontier};
+use atoll_core::model::causality::{Consistency, Frontier, VersionVector};
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION, partition_of};
 use atoll_runtime::wait::{RetryPolicy, wait_until};
@@ -95,7 +95,8 @@ impl BucketAccess {
             // The capture of all partitions includes the surviving changes.
             received.clone()
         } else if added.is_ordered {
-            Frontier::default()
+            let remaining = received.beyond(&with_predecessors(executor, &added.frontier));
+            received.beyond(&remaining)
         } else {
             let unapplied = executor.partitions.unapplied(received);
             acknowledged_by_all(executor, &received.beyond(&unapplied))
@@ -202,6 +203,16 @@ fn has_marker(executor: &Executor, bucket: &Namespace) -> Result<bool, RequestEr
     };
     let store = executor.database.store.as_ref();
     Ok(marker.get(store)?.is_some())
+}
+
+/// Returns a captured `frontier` together with the changes of retired incarnations that it implies.
+fn with_predecessors(executor: &Executor, frontier: &Frontier) -> Frontier {
+    let mut expanded = Frontier::default();
+    for (partition, change) in frontier.iter() {
+        let lineage = executor.partitions.read(partition, |view| view.lineage.clone());
+        expanded.insert_vector(partition, &lineage.expand(&VersionVector::from_iter([change])));
+    }
+    expanded
 }
 
 /// Returns the entries of `frontier` that all other members have applied.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_cluster::tables::{RecordCodec, SystemTable};
 use atoll_core::format::codec;
 use atoll_core::model::RequestError;
-use atoll_core::model::causality::{Frontier, INCARNATIONS_MAX};
+use atoll_core::model::causality::Frontier;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{Key, Namespace, RegionId};
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
@@ -70,7 +70,6 @@ impl Dependencies {
 
     fn merge(&mut self, newer: &Self) {
         self.frontier.merge(&newer.frontier);
-        self.frontier.retain_latest_incarnations(INCARNATIONS_MAX);
         self.holder = newer.holder.or(self.holder);
         self.is_ordered |= newer.is_ordered;
     }
@@ -88,7 +87,7 @@ impl Dependencies {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DependencyUpdate {
     pub added: Dependencies,
-    /// Changes that no member has to wait for anymore.
+    /// Changes that no member has to wait for anymore, or that `added` implies if it is ordered.
     pub removed: Frontier,
     /// Whether `removed` includes lost changes, which delay every request until they are removed.
     pub has_lost_changes: bool,
@@ -143,7 +142,7 @@ impl Recorder {
         let row = iam.read(id).await?;
         let mut value = Dependencies::decode(&row)?;
         // The bucket may have become ordered since the member computed the update.
-        if update.has_lost_changes || !value.is_ordered {
+        if update.has_lost_changes || update.added.is_ordered || !value.is_ordered {
             value.frontier = value.frontier.beyond(&update.removed);
         }
         // A failed or canceled commit may have taken this update from the pending updates.

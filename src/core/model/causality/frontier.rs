@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::vector::{Dot, VersionVector};
-use crate::model::ids::{PartitionId, RegionId, ReplicaId, Seq};
+use crate::model::ids::{PartitionId, ReplicaId, Seq};
 use crate::model::partitions::PartitionSet;
 use crate::model::records::change::DOT_BYTES;
 
@@ -72,19 +72,6 @@ impl Frontier {
             let positions = other.0.get(&change.replica);
             positions.and_then(|positions| positions.get(&partition)) < Some(&change.seq)
         })
-    }
-
-    /// Keeps only the latest `count` incarnations of each region in each partition.
-    pub fn retain_latest_incarnations(&mut self, count: usize) {
-        let mut ranks: BTreeMap<(RegionId, PartitionId), usize> = BTreeMap::new();
-        for (replica, positions) in self.0.iter_mut().rev() {
-            positions.retain(|partition, _| {
-                let rank = ranks.entry((replica.region, *partition)).or_default();
-                *rank += 1;
-                *rank <= count
-            });
-        }
-        self.0.retain(|_, positions| !positions.is_empty());
     }
 
     /// Returns the partitions that have an entry.

@@ -21,7 +21,7 @@ mod vector;
 pub use coverage::{Coverage, CoverageReport};
 pub use frontier::Frontier;
 pub use lineage::Lineage;
-pub use releases::{BucketHash, INCARNATIONS_MAX, Releases};
+pub use releases::{BucketHash, Releases};
 pub use session::{Consistency, SessionToken};
 pub use stability::{MemberVector, Stability, are_predecessors_stable};
 pub use vector::{Dot, VersionVector};

@@ -8,10 +8,6 @@ use crate::model::causality::frontier::Frontier;
 use crate::model::ids::Namespace;
 use crate::model::records::change::CommitTrailer;
 
-/// Number of incarnations that are retained for each region and partition. An incarnation's changes
-/// imply those of its predecessors, except for changes that it recovers later, after a rollback.
-pub const INCARNATIONS_MAX: usize = 3;
-
 /// A hash of a bucket's name. Its width bounds the size of [`Releases`]. A collision can only delay
 /// reads during a recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,7 +25,8 @@ impl BucketHash {
 /// summary with the rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Releases {
-    /// The union of the releases' frontiers.
+    /// The union of the releases' frontiers. Retains every incarnation, because a higher incarnation
+    /// does not imply a lower one: the higher incarnation may have started under a fast clock.
     pub frontier: Frontier,
     pub buckets: BTreeSet<BucketHash>,
 }
@@ -38,7 +35,6 @@ impl Releases {
     /// Adds the releases of a commit or of another replica.
     pub fn add(&mut self, frontier: &Frontier, buckets: &BTreeSet<BucketHash>) {
         self.frontier.merge(frontier);
-        self.frontier.retain_latest_incarnations(INCARNATIONS_MAX);
         self.buckets.extend(buckets);
     }
 
@@ -102,12 +98,12 @@ mod tests {
     }
 
     #[test]
-    fn summary_retains_the_latest_incarnations_of_each_partition() {
+    fn summary_retains_an_incarnation_that_is_lower_than_its_predecessors() {
         let mut releases = Releases::default();
-        for incarnation in 1..=9 {
-            releases.add(&frontier(&[(0, 1, 7), (1, incarnation, 1)]), &BTreeSet::new());
+        for incarnation in [97, 98, 99, 5] {
+            releases.add(&frontier(&[(0, incarnation, 1)]), &BTreeSet::new());
         }
-        let expected = frontier(&[(0, 1, 7), (1, 7, 1), (1, 8, 1), (1, 9, 1)]);
-        assert_eq!(releases.frontier, expected);
+        let applied = frontier(&[(0, 97, 1), (0, 98, 1), (0, 99, 1)]);
+        assert_eq!(releases.frontier.beyond(&applied), frontier(&[(0, 5, 1)]));
     }
 }

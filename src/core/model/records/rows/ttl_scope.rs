@@ -4,26 +4,21 @@
 //! expired. A *cover* provides that evidence: every write that the cover has observed precedes the
 //! cover's time. An expiration hides only the writes that are covered by then.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::model::causality::{Dot, VersionVector};
 use crate::model::records::change::{ChangeMeta, DOT_BYTES};
 use crate::model::time::WallTime;
 
-/// A set of changes, stored as the last change of each region. It includes the earlier incarnations
-/// of each region, so restarts do not increase its size.
+/// A set of changes, stored as the last change of each replica. One change per region is not enough,
+/// because an incarnation can be lower than a predecessor that started under a fast clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TtlScope(Vec<Dot>);
 
 impl TtlScope {
     pub(super) fn includes(&self, dot: &Dot) -> bool {
-        self.last_in_region_of(dot).is_some_and(|last| *dot <= last)
-    }
-
-    fn last_in_region_of(&self, dot: &Dot) -> Option<Dot> {
-        self.dots().find(|last| last.replica.region == dot.replica.region)
+        self.dots()
+            .any(|last| last.replica == dot.replica && dot.seq <= last.seq)
     }
 
     pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
@@ -32,11 +27,9 @@ impl TtlScope {
 
     /// Returns the changes in the scope that `change` has observed.
     pub(super) fn observed_by(&self, change: &ChangeMeta<'_>) -> VersionVector {
-        let limit = |observed: Dot| {
-            let included = observed.min(self.last_in_region_of(&observed)?);
-            (included.replica == observed.replica).then_some(included)
-        };
-        change.deps.iter().chain([change.dot]).filter_map(limit).collect()
+        let mut observed: VersionVector = change.deps.iter().chain([change.dot]).collect();
+        observed.intersect(&self.dots().collect());
+        observed
     }
 
     pub(super) fn size_bytes(&self) -> usize {
@@ -46,12 +39,7 @@ impl TtlScope {
 
 impl FromIterator<Dot> for TtlScope {
     fn from_iter<I: IntoIterator<Item = Dot>>(dots: I) -> Self {
-        let mut by_region = BTreeMap::new();
-        for dot in dots {
-            let last = by_region.entry(dot.replica.region).or_insert(dot);
-            *last = dot.max(*last);
-        }
-        Self(by_region.into_values().collect())
+        Self(VersionVector::from_iter(dots).iter().collect())
     }
 }
 
@@ -71,5 +59,36 @@ impl TtlCover {
             at,
             scope: change.deps.iter().chain([change.dot]).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::{Incarnation, Seq};
+    use crate::model::samples::dot;
+    use crate::model::time::Hlc;
+
+    fn dot_in(incarnation: u32, seq: Seq) -> Dot {
+        let mut dot = dot("a", seq);
+        dot.replica.incarnation = Incarnation(incarnation);
+        dot
+    }
+
+    #[test]
+    fn scope_excludes_later_writes_of_a_lower_incarnation() {
+        let covered = [dot_in(1, 4), dot_in(99, 7), dot_in(5, 2)];
+        let scope = TtlScope::from_iter(covered);
+        assert!(covered.iter().all(|dot| scope.includes(dot)));
+        assert!(!scope.includes(&dot_in(5, 3)));
+        assert!(!scope.includes(&dot_in(6, 1)));
+
+        let deps = VersionVector::from_iter([dot_in(1, 4), dot_in(99, 7), dot_in(5, 3)]);
+        let restart = ChangeMeta {
+            dot: dot_in(6, 1),
+            hlc: Hlc::ZERO,
+            deps: &deps,
+        };
+        assert_eq!(scope.observed_by(&restart), VersionVector::from_iter(covered));
     }
 }

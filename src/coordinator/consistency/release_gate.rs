@@ -33,9 +33,9 @@ use crate::request::Replicas;
 use crate::request::execution::Execution;
 use crate::request::reader::Reader;
 
-/// For each partition, the last releases whose frontier this region had applied, and the region's
-/// incarnation at that time. A later incarnation can be the result of a rollback.
-type VerifiedReleases = BTreeMap<PartitionId, (Arc<Releases>, Option<Incarnation>)>;
+/// For each partition, the last releases whose frontier this region had applied, and the incarnations
+/// of all partitions at that time. A later incarnation in any partition can result from a rollback.
+type VerifiedReleases = BTreeMap<PartitionId, (Arc<Releases>, Arc<[Incarnation]>)>;
 
 /// Delays the requests that could observe a release before the writes that precede it.
 pub(crate) struct ReleaseGate {
@@ -113,12 +113,17 @@ impl ReleaseGate {
             return Ok(());
         }
         let ids = self.partitions.ids();
-        let incarnation = ids.map(|id| self.local_replica.replica_for(id).incarnation).max();
+        let incarnations: Arc<[Incarnation]> = ids
+            .map(|id| self.local_replica.replica_for(id).incarnation)
+            .collect();
+        let is_current = |verified_in: &[Incarnation]| {
+            let mut pairs = verified_in.iter().zip(incarnations.iter());
+            pairs.all(|(verified, current)| verified >= current)
+        };
         pending.retain(|(partition, releases)| {
             let verified = self.verified_releases.lock();
             let last = verified.get(partition);
-            !last
-                .is_some_and(|(last, verified_in)| Arc::ptr_eq(last, releases) && *verified_in >= incarnation)
+            !last.is_some_and(|(last, verified_in)| Arc::ptr_eq(last, releases) && is_current(verified_in))
         });
         let mut unapplied = Frontier::default();
         for (_, releases) in &pending {
@@ -133,7 +138,7 @@ impl ReleaseGate {
         for (partition, releases) in pending {
             self.verified_releases
                 .lock()
-                .insert(partition, (releases, incarnation));
+                .insert(partition, (releases, Arc::clone(&incarnations)));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::health::{Condition, Severity, Subject};
-use atoll_core::model::ids::{Incarnation, NodeId, PartitionId, RegionId};
+use atoll_core::model::ids::{Incarnation, NodeId, PartitionId, RegionId, ReplicaId};
 use atoll_core::model::partitions::PartitionScope;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use futures_util::future::join_all;
@@ -176,9 +176,15 @@ impl RollbackCheck {
             }
             // Unapplied entries of an earlier incarnation may be among the lost writes.
             for id in report.applying.iter().filter(|id| !nodes.intact.contains(*id)) {
+                let Some(&incarnation) = pending.get(id) else {
+                    continue;
+                };
+                let current = ReplicaId {
+                    region: self.identity.region,
+                    incarnation,
+                };
                 let vector = report.vectors.iter().find(|(reported, _)| reported == id);
-                let latest = vector.and_then(|(_, vector)| vector.last_incarnation(self.identity.region));
-                if latest < pending.get(id).copied() {
+                if vector.is_none_or(|(_, vector)| vector.get(&current) == 0) {
                     pending.remove(id);
                 }
             }

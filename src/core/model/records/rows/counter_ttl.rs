@@ -130,23 +130,24 @@ impl CounterTtls {
     /// Returns the held values that count no addition twice, from the latest to the earliest.
     pub(super) fn held(&self) -> Vec<HeldValue> {
         let mut candidates = Vec::new();
-        for (dot, ttl) in &self.0 {
-            candidates.extend(ttl.held.iter().map(|held| (*dot, *held)));
+        for (_, ttl) in &self.0 {
+            candidates.extend(ttl.held.iter().map(|held| (ttl, *held)));
         }
         candidates.sort_by_key(|(_, held)| Reverse(held.extent()));
-        let mut chosen: Vec<(Dot, HeldValue)> = Vec::new();
-        for (dot, held) in candidates {
-            let is_counted = chosen.iter().any(|(later_dot, later)| {
-                // A TTL from before a fold holds the folded values separately.
+        let mut chosen: Vec<HeldValue> = Vec::new();
+        for (ttl, held) in candidates {
+            let is_counted = chosen.iter().any(|later| {
+                // A TTL from before a fold holds the folded values separately. A TTL that has observed
+                // the fold holds only other values, for example of a later but lower incarnation.
                 let same_region = later.last.replica.region == held.last.replica.region;
-                let is_folded = later.includes_fold && same_region && *later_dot != dot;
+                let is_folded = later.includes_fold && same_region && !ttl.held.contains(later);
                 later.overlaps(&held) || is_folded
             });
             if !is_counted {
-                chosen.push((dot, held));
+                chosen.push(held);
             }
         }
-        chosen.into_iter().map(|(_, held)| held).collect()
+        chosen
     }
 
     /// Returns whether a TTL holds a value that was added or renewed within `cutoff`.
@@ -188,5 +189,38 @@ impl CounterTtls {
     pub(super) fn join(&mut self, source: Self, vectors: &JoinedVectors<'_>) {
         self.0 = vectors.join(std::mem::take(&mut self.0), source.0, |(dot, _)| *dot);
         self.0.sort_by_key(|(dot, _)| *dot);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::Incarnation;
+    use crate::model::samples::dot;
+
+    fn held(incarnation: u32, increments: u64) -> HeldValue {
+        let mut first = dot("a", 1);
+        first.replica.incarnation = Incarnation(incarnation);
+        HeldValue {
+            since: first,
+            last: first,
+            totals: (increments, 0),
+            includes_fold: false,
+            value: increments.into(),
+        }
+    }
+
+    #[test]
+    fn concurrent_ttls_keep_the_additions_of_a_lower_incarnation_after_a_fold() {
+        let fold = HeldValue {
+            includes_fold: true,
+            ..held(99, 10)
+        };
+        let ttl = |increments| CounterTtl {
+            expires_at: None,
+            held: vec![fold, held(5, increments)],
+        };
+        let ttls = CounterTtls(vec![(dot("b", 1), ttl(1)), (dot("c", 1), ttl(2))]);
+        assert_eq!(ttls.held(), [fold, held(5, 2)]);
     }
 }

@@ -15,6 +15,10 @@ const FAST_GROWTH: usize = 2;
 pub const SIZE_INITIAL: usize = 4;
 /// Maximum size per link. At 1 MiB per response, covers two round trips of 100 ms at 1 Gbit/s.
 const SIZE_MAX: usize = 32;
+/// Total duration below which a window may exceed `SIZE_MAX` to fill several links. Slower requests
+/// would report a full link too late: the window would overshoot, and its requests would then all
+/// finish together after a pause of several seconds.
+const MULTI_HOP_DURATION_MAX: Duration = Duration::from_secs(1);
 /// Duration of a request below which the window grows. Allows for several retransmissions.
 const DURATION_MIN: Duration = Duration::from_secs(2);
 /// Duration above which the window shrinks. The window can triple before the durations reflect its
@@ -63,19 +67,20 @@ impl TransferWindow {
     /// chunk before it responds, so each link needs a full window.
     pub fn on_completed(&mut self, total: Duration, hops: u32) {
         let duration = total / hops;
-        if total < DURATION_MIN {
+        if total < MULTI_HOP_DURATION_MAX {
             self.size = (self.size + FAST_GROWTH).min(SIZE_MAX * hops as usize);
         } else if duration < DURATION_MIN {
             self.size += SIZE_MAX.saturating_sub(self.size).min(FAST_GROWTH);
         } else if duration <= DURATION_MAX {
-            self.size += usize::from(self.size < SIZE_INITIAL);
+            self.size += usize::from(self.size < SIZE_INITIAL * hops as usize);
         } else if duration < DURATION_SLOW {
             self.size -= usize::from(self.size > SIZE_INITIAL);
         } else {
             self.size = self.size.div_ceil(2);
         }
-        // Twice the current rate, so that the spacing never limits throughput.
-        self.spacing = duration.min(DURATION_MAX) * hops / (2 * self.size as u32);
+        // At least twice the current rate, so that the spacing never limits throughput. The cap keeps
+        // the first requests, which include the slow start of each link, from delaying the next ones.
+        self.spacing = total.min(DURATION_MIN) / (2 * self.size as u32);
     }
 
     /// Records a request that failed or became unnecessary. Later requests start without delay, because
@@ -134,7 +139,7 @@ mod tests {
 
     #[test]
     fn each_fast_hop_has_a_full_window_and_spacing_follows_the_total_duration() {
-        for (total_ms, hops, size, spacing_ms) in [(1280, 1, 32, 20), (1280, 2, 64, 10), (2560, 2, 32, 40)] {
+        for (total_ms, hops, size, spacing_ms) in [(1280, 1, 32, 20), (640, 2, 64, 5), (1280, 2, 32, 20)] {
             let mut window = TransferWindow::default();
             for _ in 0..100 {
                 window.on_completed(Duration::from_millis(total_ms), hops);
@@ -142,6 +147,17 @@ mod tests {
             assert_eq!(window.size(), size);
             assert_eq!(window.spacing, Duration::from_millis(spacing_ms));
         }
+    }
+
+    #[test]
+    fn slow_start_of_two_links_does_not_stall_the_next_requests() {
+        let mut window = TransferWindow::default();
+        for _ in 0..SIZE_INITIAL {
+            window.on_completed(Duration::from_millis(4400), 2);
+        }
+        assert_eq!(window.size(), 2 * SIZE_INITIAL);
+        let delays = (0..window.size()).map(|_| window.schedule(Tick::default()));
+        assert!(delays.max().unwrap() < Duration::from_secs(1));
     }
 
     #[test]

@@ -355,11 +355,12 @@ impl CounterRow {
                 .iter()
                 .position(|held| held.last.replica == live.first.replica);
             let earlier = position.map(|position| held.remove(position));
+            let folded_count = live.folded.map_or(0, |folded| folded.count);
             held.push(HeldValue {
                 since: earlier.map_or(live.first, |held| held.since),
                 last: live.first,
                 totals: live.totals,
-                includes_fold: live.folded.is_some() || earlier.is_some_and(|held| held.includes_fold),
+                folded_count: folded_count.max(earlier.map_or(0, |held| held.folded_count)),
                 value: live.value().saturating_add(earlier.map_or(0, |held| held.value)),
             });
         }

@@ -23,8 +23,9 @@ pub(super) struct HeldValue {
     pub(super) since: Dot,
     pub(super) last: Dot,
     pub(super) totals: Totals,
-    /// Whether the value includes earlier incarnations that were folded into the replica.
-    pub(super) includes_fold: bool,
+    /// Number of contributions of other incarnations that were folded into the value. It orders
+    /// successive folds into the same contribution.
+    pub(super) folded_count: u32,
     pub(super) value: i128,
 }
 
@@ -35,7 +36,7 @@ impl HeldValue {
             self.last,
             self.totals,
             Reverse(self.since),
-            self.includes_fold,
+            self.folded_count,
             self.value,
         )
     }
@@ -140,7 +141,7 @@ impl CounterTtls {
                 // A TTL from before a fold holds the folded values separately. A TTL that has observed
                 // the fold holds only other values, for example of a later but lower incarnation.
                 let same_region = later.last.replica.region == held.last.replica.region;
-                let is_folded = later.includes_fold && same_region && !ttl.held.contains(later);
+                let is_folded = later.folded_count > 0 && same_region && !ttl.held.contains(later);
                 later.overlaps(&held) || is_folded
             });
             if !is_counted {
@@ -205,7 +206,7 @@ mod tests {
             since: first,
             last: first,
             totals: (increments, 0),
-            includes_fold: false,
+            folded_count: 0,
             value: increments.into(),
         }
     }
@@ -213,7 +214,7 @@ mod tests {
     #[test]
     fn concurrent_ttls_keep_the_additions_of_a_lower_incarnation_after_a_fold() {
         let fold = HeldValue {
-            includes_fold: true,
+            folded_count: 3,
             ..held(99, 10)
         };
         let ttl = |increments| CounterTtl {
@@ -222,5 +223,26 @@ mod tests {
         };
         let ttls = CounterTtls(vec![(dot("b", 1), ttl(1)), (dot("c", 1), ttl(2))]);
         assert_eq!(ttls.held(), [fold, held(5, 2)]);
+    }
+
+    #[test]
+    fn second_fold_supersedes_the_first_even_if_its_value_is_lower() {
+        let fold = |folded_count, value| HeldValue {
+            folded_count,
+            value,
+            ..held(99, 10)
+        };
+        let decrement = HeldValue {
+            value: -3,
+            ..held(5, 0)
+        };
+        let ttl = |held| CounterTtl {
+            expires_at: None,
+            held,
+        };
+        let before = ttl(vec![fold(3, 10), decrement]);
+        let after = ttl(vec![fold(4, 7), held(8, 100)]);
+        let ttls = CounterTtls(vec![(dot("b", 1), before), (dot("c", 1), after)]);
+        assert_eq!(ttls.held(), [fold(4, 7), held(8, 100)]);
     }
 }

@@ -116,6 +116,8 @@ impl ReleaseGate {
         let incarnations: Arc<[Incarnation]> = ids
             .map(|id| self.local_replica.replica_for(id).incarnation)
             .collect();
+        // Raft terms make a partition's incarnation increase. It only appears lower while the
+        // partition has no leader, which indicates no rollback.
         let is_current = |verified_in: &[Incarnation]| {
             let mut pairs = verified_in.iter().zip(incarnations.iter());
             pairs.all(|(verified, current)| verified >= current)

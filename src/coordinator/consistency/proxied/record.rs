@@ -141,7 +141,8 @@ impl Recorder {
         }
         let row = iam.read(id).await?;
         let mut value = Dependencies::decode(&row)?;
-        // The bucket may have become ordered since the member computed the update.
+        // The bucket may have become ordered since the member computed the update. An update that
+        // was computed for an ordered bucket removes only the entries that it implies.
         if update.has_lost_changes || update.added.is_ordered || !value.is_ordered {
             value.frontier = value.frontier.beyond(&update.removed);
         }

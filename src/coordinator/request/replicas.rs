@@ -9,8 +9,9 @@ use atoll_core::model::RequestError;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::consensus::{REGION_GROUP, RaftIndex};
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
-use atoll_core::model::partitions::{PartitionScope, PartitionSet};
+use atoll_core::model::partitions::{PartitionScope, PartitionSet, SYSTEM_PARTITION};
 use atoll_core::model::replication::ResyncProgress;
+use atoll_core::model::request::{Action, Query, Request};
 use atoll_replication::multiraft::ReadIndex;
 use atoll_runtime::admission::{Admission, Permit, Queue};
 use atoll_runtime::env::{Clock as _, ClusterClock};
@@ -128,10 +129,14 @@ impl Replicas {
         let Some(read_index) = self.read_index.as_ref().filter(|_| !tolerates_lag) else {
             return stopping.await;
         };
+        let needs_local_system = needs_local_system_partition(execution.request);
+        let may_fail_over = |partition: PartitionId| {
+            execution.scope.includes(partition) && !(needs_local_system && partition == SYSTEM_PARTITION)
+        };
         tokio::select! {
             biased;
             stopped = stopping => stopped,
-            lagging = read_index.wait_for_lagging_replicas(execution.scope) => lagging,
+            lagging = read_index.wait_for_lagging_replicas(may_fail_over) => lagging,
         }
     }
 
@@ -236,6 +241,12 @@ impl Replicas {
             result,
         }
     }
+}
+
+/// Returns whether a read must wait for a lagging replica of the system partition. The callers of
+/// barriers and of system reads go on to use the settings that this node derives from that replica.
+fn needs_local_system_partition(request: &Request) -> bool {
+    request.namespace.is_system() || matches!(request.action, Action::Read(Query::Barrier { .. }))
 }
 
 /// Acquires the permit that a client needs to catch up with several partitions at once.

@@ -10,7 +10,7 @@ use atoll_core::inject_bug;
 use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::partitions::{PartitionScope, PartitionSet, SYSTEM_PARTITION};
+use atoll_core::model::partitions::{PartitionSet, SYSTEM_PARTITION};
 use atoll_core::model::{RequestError, limits};
 use atoll_runtime::wait::{ChangeWaiter, RetryPolicy};
 use futures_util::StreamExt as _;
@@ -56,8 +56,7 @@ impl ReadIndex {
         self.table.wait_until(partition, is_applied).await;
     }
 
-    /// Like [`Self::wait_applied`], but marks a follower as lagging if the wait is long. The region
-    /// group is exempt, because its readers depend on the local replica.
+    /// Like [`Self::wait_applied`], but marks a follower as lagging if the wait is long.
     async fn wait_for_read_index(&self, partition: PartitionId, index: RaftIndex) {
         let mut applying = std::pin::pin!(self.wait_applied(partition, index));
         while tokio::time::timeout(LAG_TIMEOUT, applying.as_mut())
@@ -66,15 +65,14 @@ impl ReadIndex {
         {
             if let Some(leader @ (node, _)) = self.groups.view(partition).leader
                 && node != self.local_node
-                && partition != SYSTEM_PARTITION
             {
                 self.lagging.insert(partition, OverdueIndex { index, leader });
             }
         }
     }
 
-    /// Returns the partitions in `scope` whose local replica has yet to apply an overdue read index.
-    fn lagging_replicas(&self, scope: PartitionScope) -> PartitionSet {
+    /// Returns the selected partitions whose local replica has yet to apply an overdue read index.
+    fn lagging_replicas(&self, is_selected: impl Fn(PartitionId) -> bool) -> PartitionSet {
         let lagging = self.lagging.retain(|partition, overdue| {
             self.groups.holds(partition)
                 && self.groups.view(partition).leader == Some(overdue.leader)
@@ -83,16 +81,16 @@ impl ReadIndex {
         if lagging.is_empty() {
             return lagging;
         }
-        lagging
-            .iter()
-            .filter(|partition| scope.includes(*partition))
-            .collect()
+        lagging.iter().filter(|id| is_selected(*id)).collect()
     }
 
-    /// Waits until a local replica in `scope` is [lagging](Self::lagging_replicas).
-    pub async fn wait_for_lagging_replicas(&self, scope: PartitionScope) -> Box<PartitionSet> {
+    /// Waits until the local replica of a selected partition is [lagging](Self::lagging_replicas).
+    pub async fn wait_for_lagging_replicas(
+        &self,
+        is_selected: impl Fn(PartitionId) -> bool,
+    ) -> Box<PartitionSet> {
         let find = || {
-            let lagging = self.lagging_replicas(scope);
+            let lagging = self.lagging_replicas(&is_selected);
             (!lagging.is_empty()).then(|| Box::new(lagging))
         };
         self.lagging.added.wait_for(find).await

@@ -4,8 +4,8 @@ use atoll_core::format::keys::staging;
 use atoll_core::format::snapshot::SnapshotId;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::partitions::ResyncStep;
 use atoll_core::model::partitions::repair::RowSelection;
+use atoll_core::model::partitions::{ResyncStep, SYSTEM_PARTITION};
 use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use atoll_runtime::env::link_conformance::within;
 use atoll_runtime::env::store::Family;
@@ -93,6 +93,26 @@ async fn slow_partition_does_not_stall_its_group() {
     assert!(!is_replicated(&cluster, FAULTY));
     drop(stalls);
     verify_and_stop(cluster, "30").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_and_listings_fail_over_from_a_lagging_follower() {
+    let (cluster, _) = start().await;
+    for partition in [FAULTY, SYSTEM_PARTITION] {
+        let leader = cluster.leader_among(&[0, 1, 2], partition).await;
+        let follower = &cluster[(leader + 1) % 3];
+        let rows = partition.0.to_be_bytes();
+        let stall = follower.disk.stall.block(Access::Get, Family::Rows, &rows);
+        write(&cluster[leader], partition, "after").await;
+        assert_value(&cluster, partition, "after").await;
+        let linearizable = [("atoll-consistency", "local_quorum")];
+        let listing = follower.api("GET /v1/data/shop/registers", &linearizable, "");
+        listing.await.expect(200);
+        assert!(!is_replicated(&cluster, partition));
+        drop(stall);
+        until(async || is_replicated(&cluster, partition)).await;
+    }
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,13 +9,13 @@ use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PeerRegions};
 use atoll_core::inject_bug;
 use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::partitions::PartitionScope;
+use atoll_core::model::partitions::{PartitionScope, PartitionSet};
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::{Committed, RequestError};
 use atoll_replication::multiraft::WriteRequirement;
 use atoll_runtime::admission::Queue;
-use atoll_runtime::wait::{ChangeWaiter, RetryPolicy, Subscription};
+use atoll_runtime::wait::{ChangeWaiter, RetryPolicy, Subscription, wait_until};
 use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::global_quorum::GlobalQuorum;
@@ -93,13 +93,21 @@ impl Guarantees {
             if !execution.request.is_read() || self.groups.is_single_node() {
                 return std::future::pending().await;
             }
-            Box::pin(self.replicas.wait_for_unusable_replicas(execution)).await
+            Box::pin(self.wait_for_unusable_replicas(execution)).await
         };
         tokio::select! {
             biased;
             entered = self.route(execution) => entered,
             partitions = unusable => Err(RequestError::NotHeld(partitions)),
         }
+    }
+
+    /// Waits until a read needs a local replica that has stopped or lags. A read for a remote home
+    /// region needs none, and other nodes could not forward the parts of a listing to that region.
+    async fn wait_for_unusable_replicas(&self, execution: &Execution<'_>) -> Box<PartitionSet> {
+        let runs_in_this_region = || !self.home_claims.has_remote_home(execution);
+        wait_until(|| self.namespaces.subscribe(), runs_in_this_region).await;
+        self.replicas.wait_for_unusable_replicas(execution).await
     }
 
     /// Routes a request. If it runs on this node, waits until its consistency requirements are met.

@@ -48,6 +48,7 @@ impl Failover {
             && execution.request.accesses_records()
             && execution.request.origin.node.is_none()
             && !self.replicas.stopped_replicas(execution.scope).is_empty()
+            && !self.guarantees.home_claims.has_remote_home(execution)
     }
 
     /// Returns whether `response` is a failed read that this node should retry on other replicas.

@@ -75,6 +75,17 @@ impl HomeClaims {
             || self.is_counter_creation(request)
     }
 
+    /// Returns whether the cached settings send a request to another region as its home. Such a
+    /// request uses no replica of this region.
+    pub(crate) fn has_remote_home(&self, execution: &Execution<'_>) -> bool {
+        if !self.is_for_home(execution) {
+            return false;
+        }
+        let namespace = &execution.request.namespace;
+        let home = self.namespaces.read(namespace, |config| config.home_region);
+        home.is_some_and(|home| home != self.identity.region)
+    }
+
     /// Returns whether a request needs the home region to create a bounded counter only once
     /// (decision 0104). A full restore excludes clients, and does not need the home region.
     fn is_counter_creation(&self, request: &Request) -> bool {

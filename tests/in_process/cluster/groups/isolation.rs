@@ -116,6 +116,28 @@ async fn reads_and_listings_fail_over_from_a_lagging_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strong_listing_reaches_a_remote_home_from_a_lagging_follower() {
+    let cluster = region_with_short_logs(3).region("us", 1).start().await;
+    let configured = cluster[0].api("PUT /v1/data/shop", &[], r#"{"home_region": "us"}"#);
+    configured.await.expect(200);
+    write_all(&cluster, "before").await;
+    cluster.converge().await;
+    let leader = cluster.leader_among(&[0, 1, 2], SYSTEM_PARTITION).await;
+    let follower = &cluster[(leader + 1) % 3];
+    let rows = SYSTEM_PARTITION.0.to_be_bytes();
+    let stall = follower.disk.stall.block(Access::Get, Family::Rows, &rows);
+    write(&cluster[leader], SYSTEM_PARTITION, "after").await;
+    // The first listing detects the lag.
+    for level in ["local_quorum", "strong"] {
+        let headers = [("atoll-consistency", level)];
+        let listing = follower.api("GET /v1/data/shop/registers", &headers, "");
+        listing.await.expect(200);
+    }
+    drop(stall);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resyncing_partition_does_not_stall_its_group() {
     let (cluster, leader) = start().await;
     let stalls = [0, 1, 2].map(|index| {

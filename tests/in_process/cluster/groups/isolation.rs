@@ -128,12 +128,15 @@ async fn strong_listing_reaches_a_remote_home_from_a_lagging_follower() {
     let stall = follower.disk.stall.block(Access::Get, Family::Rows, &rows);
     write(&cluster[leader], SYSTEM_PARTITION, "after").await;
     // The first listing detects the lag.
-    for level in ["local_quorum", "strong"] {
-        let headers = [("atoll-consistency", level)];
-        let listing = follower.api("GET /v1/data/shop/registers", &headers, "");
-        listing.await.expect(200);
-    }
-    drop(stall);
+    let path = "/v1/data/shop/registers";
+    follower.get("local_quorum", path).await.expect(200);
+    // A forwarded request waits for this region's acknowledged writes, so the lag must end.
+    let recover = async {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        drop(stall);
+    };
+    let (listing, ()) = tokio::join!(follower.get("strong", path), recover);
+    assert_eq!(listing.expect(200).header("atoll-region"), "us");
     cluster.stop().await;
 }
 

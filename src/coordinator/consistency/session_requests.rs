@@ -218,8 +218,17 @@ impl<'a> SessionRequest<'a> {
                 .pass_barrier(query)
                 .await
                 .ok()?;
-            // A listing reads the replicas that the barrier has just brought up to date.
-            return Some(self.partition.map(|_| token).unwrap_or_default());
+            if self.partition.is_some() {
+                return Some(token);
+            }
+            // A listing needs no token if it reads current replicas. The barrier runs on another node
+            // if a local replica lags, but an `eventual` listing still reads that replica.
+            if self.executor.effective_level(request) == Some(Consistency::Eventual) {
+                let replicas = &self.executor.replicas;
+                let catching_up = replicas.catch_up_for_client(PartitionScope::All, Some(admission));
+                Box::pin(catching_up).await.ok()?;
+            }
+            return Some(SessionToken::default());
         }
         if self.is_down(server) {
             return None;

@@ -12,6 +12,7 @@ use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
+use atoll_core::model::records::Version;
 use atoll_replication::multiraft::RaftHandles;
 use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::admission::{Admission, Queue};
@@ -23,6 +24,7 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::Sessions;
+use crate::namespaces::BEST_EFFORT_TIMEOUT;
 use crate::request::Replicas;
 use crate::routing::ClusterRegions;
 
@@ -95,12 +97,39 @@ impl Confirmations {
             let confirmed = timeout_at(deadline, confirming).await;
             confirmed.is_err().then(|| region.to_string())
         });
-        let missing: Vec<String> = confirming.responses().await.into_iter().flatten().collect();
-        if missing.is_empty() {
-            Ok(())
-        } else {
-            Err(missing.join(", "))
+        all_confirmed(confirming.responses().await)
+    }
+
+    /// Like [`Self::confirm_settings`], but skips the regions that are down. Also covers the system
+    /// record with the version `written`, which an earlier attempt may have stored in another region.
+    pub(crate) async fn confirm_unless_down(
+        &self,
+        written: Option<Version>,
+        deadline: Instant,
+        admission: &Admission,
+    ) -> Result<(), String> {
+        let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
+        let mut change = self.settings_token();
+        if let Some(version) = written {
+            change.observe(version.region, version.hlc);
         }
+        let change = &change;
+        let confirming = broadcast(self.regions.all(), |region| async move {
+            let mut retrier = RetryPolicy::REQUEST.start();
+            while self.may_respond(region) {
+                if Instant::now() >= deadline {
+                    return Some(region.to_string());
+                }
+                // Attempts are short, so that the loop detects when the region goes down.
+                let until = deadline.min(Instant::now() + BEST_EFFORT_TIMEOUT);
+                if let Ok(Ok(())) = timeout_at(until, self.confirm_in(region, change, until)).await {
+                    break;
+                }
+                retrier.pause_before(deadline).await;
+            }
+            None
+        });
+        all_confirmed(confirming.responses().await)
     }
 
     /// Like [`Self::confirm_settings`], but skips unreachable regions and ignores a timeout.
@@ -208,6 +237,11 @@ impl Confirmations {
         Ok(matches!(synced, Ok(Ok(()))))
     }
 
+    fn may_respond(&self, region: RegionId) -> bool {
+        let peer = self.peers.region(&region);
+        peer.is_none_or(|peer| peer.links().iter().any(|link| self.peers.may_respond(link)))
+    }
+
     fn is_reachable(&self, region: RegionId) -> bool {
         self.peers.region(&region).is_none_or(|peer| {
             peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
@@ -283,6 +317,16 @@ impl Confirmations {
             .await
             .map(drop)
             .map_err(drop)
+    }
+}
+
+/// Fails with the names in `unconfirmed`, which has `None` for each region that has confirmed.
+fn all_confirmed(unconfirmed: Vec<Option<String>>) -> Result<(), String> {
+    let names: Vec<String> = unconfirmed.into_iter().flatten().collect();
+    if names.is_empty() {
+        Ok(())
+    } else {
+        Err(names.join(", "))
     }
 }
 

@@ -7,10 +7,12 @@ use std::time::Duration;
 use atoll_cluster::metadata::namespaces::{self, NamespaceCatalog};
 use atoll_cluster::metadata::{Quotas, merge_handlers};
 use atoll_cluster::state::{NodeIdentity, PeerRegions};
+use atoll_cluster::tables::drop_record;
 use atoll_core::format::merge_handler;
 use atoll_core::format::namespace::{self, StoredSetting};
 use atoll_core::inject_bug;
 use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::cluster::{FeatureLevel, MemberState};
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::namespaces::{Decider, NamespaceChange, NamespaceConfiguration, Propagation};
@@ -18,7 +20,8 @@ use atoll_core::model::objects::bucket::{BucketChange, BucketRejection};
 use atoll_core::model::records::MergeHandler;
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency};
-use atoll_core::model::request::WriteRequest;
+use atoll_core::model::request::{Action, Query, Request, WriteRequest};
+use atoll_runtime::admission::Admission;
 use atoll_runtime::env::store::Store;
 use tokio::time::{Instant, timeout_at};
 
@@ -188,6 +191,10 @@ impl Settings {
         };
         // Leaves time to send the response, possibly to another region.
         let until = fraction_of(deadline, CONFIRMATION_SHARE);
+        if change.is_drop && !change.is_forced {
+            Box::pin(self.confirm_drop(namespace, until, admission)).await?;
+            return Ok(configured);
+        }
         if propagation == Propagation::Reachable {
             let until = until.min(Instant::now() + BEST_EFFORT_TIMEOUT);
             self.confirmations.confirm_where_reachable(until, admission).await;
@@ -208,6 +215,30 @@ impl Settings {
             self.check_not_dropped(namespace, deadline, subrequests).await?;
         }
         Ok(configured)
+    }
+
+    /// Waits until every region that is up enforces a drop. A node that has not applied the drop
+    /// would acknowledge writes to the old generation, which are discarded (decision 0069).
+    async fn confirm_drop(
+        &self,
+        namespace: &Namespace,
+        deadline: Instant,
+        admission: &Admission,
+    ) -> Result<(), RequestError> {
+        let stored = self.settings_store.read(&drop_record(namespace));
+        let stored = stored.map_err(|error| error.after_commit("the drop was recorded"))?;
+        let written = stored.map(|record| record.version);
+        let confirming = self
+            .confirmations
+            .confirm_unless_down(written, deadline, admission);
+        confirming.await.map_err(|regions| RequestError::Unavailable {
+            reason: format!(
+                "the drop was recorded, but {regions} did not confirm it and may still accept writes \
+                 that the drop discards: repeat the request until it succeeds, or force the drop and do \
+                 not reuse the name until `atoll status` reports no problems"
+            ),
+            outcome_unknown: true,
+        })
     }
 
     /// Waits until the home region has the writes that any region accepted under the previous level
@@ -561,7 +592,7 @@ impl Settings {
         // All policies other than `lww` store the same versions, so they are interchangeable.
         let changes_policy = (current.conflict_policy == ConflictPolicy::Lww)
             != (proposed.conflict_policy == ConflictPolicy::Lww);
-        if changes_policy && subrequests.usage(namespace).await?.records > 0 {
+        if changes_policy && has_records(namespace, subrequests).await? {
             return Err(RequestError::Conflict(format!(
                 "the conflict policy of the namespace is {} and cannot change once it has data; use another namespace",
                 namespace::format_policy(current)
@@ -571,6 +602,17 @@ impl Settings {
             .check_bucket(namespace, current, proposed, subrequests)
             .await
     }
+}
+
+/// Returns whether a namespace has records, including those that a lagging replica has not applied.
+async fn has_records(namespace: &Namespace, subrequests: Subrequests<'_>) -> Result<bool, RequestError> {
+    let query = Query::Namespaces(Some(namespace.clone()));
+    let request = Request {
+        consistency: Some(Consistency::LocalQuorum),
+        ..Request::new(namespace.clone(), Action::Read(query))
+    };
+    let found = subrequests.execute(request).await?.into_namespaces()?;
+    Ok(found.get(namespace).is_some_and(|usage| usage.records > 0))
 }
 
 /// Returns an earlier deadline that allows only `fraction` of the time remaining until `deadline`.

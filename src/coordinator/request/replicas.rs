@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use crate::consistency::forwarded_writes::ForwardedWrites;
-use crate::request::execution::Execution;
+use crate::request::execution::{Execution, is_verified_barrier};
 use crate::request::response::{QueryOutput, Response};
 
 /// How long to wait for log shipping to deliver acknowledged changes before fetching them.
@@ -243,10 +243,14 @@ impl Replicas {
     }
 }
 
-/// Returns whether a read must wait for a lagging replica of the system partition. The callers of
-/// barriers and of system reads go on to use the settings that this node derives from that replica.
+/// Returns whether a read must wait for a lagging replica of the system partition, because its
+/// caller goes on to use the settings that this node derives from that replica. This applies to
+/// system reads, to barriers that wait for a session, and to verified barriers, which precede
+/// settings changes. Other barriers only capture a session token.
 fn needs_local_system_partition(request: &Request) -> bool {
-    request.namespace.is_system() || matches!(request.action, Action::Read(Query::Barrier { .. }))
+    let is_barrier = matches!(request.action, Action::Read(Query::Barrier { .. }));
+    let waits_for_changes = is_barrier && !request.session.is_empty();
+    request.namespace.is_system() || waits_for_changes || is_verified_barrier(request)
 }
 
 /// Acquires the permit that a client needs to catch up with several partitions at once.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_cluster::health::HealthMonitor;
-use atoll_cluster::state::{FeatureLevels, GroupTable, NodeTable, PartitionTable};
+use atoll_cluster::state::{FeatureLevels, NodeTable, PartitionTable};
 use atoll_core::format::keys::meta;
 use atoll_core::format::raft::encode_timestamp;
 use atoll_core::format::{Acknowledgement, HealthSample, NodeHeartbeat};
@@ -61,7 +61,6 @@ pub(super) struct Heartbeats {
     pub(super) leaders: Arc<Leaders>,
     pub(super) disk: Arc<DiskWatch>,
     pub(super) nodes: Arc<NodeTable>,
-    pub(super) groups: Arc<GroupTable>,
     pub(super) table: Arc<PartitionTable>,
     pub(super) health: Arc<HealthMonitor>,
     pub(super) hybrid_clock: Arc<HybridClock>,
@@ -263,14 +262,12 @@ impl Heartbeats {
     }
 
     /// Records that the region has issued timestamps up to `through`, possibly in partitions that
-    /// this node does not hold. This node must still advance its closed timestamps that far,
-    /// because other regions wait for the closed timestamp of every partition to pass the issued
-    /// timestamps.
+    /// this node does not hold or applies late. This node must still advance its closed timestamps
+    /// that far, because other regions wait for the closed timestamp of every partition to pass the
+    /// issued timestamps.
     fn observe_issued_timestamp(&self, through: Hlc) {
         let partitions = &self.table;
-        let holds = |partition| self.groups.holds(partition);
-        // A node that holds every partition observes the timestamps by applying the commits.
-        if through > partitions.max_local_timestamp() && !partitions.ids().all(holds) {
+        if through > partitions.max_local_timestamp() {
             // Advance the clock before publishing, so that all later timestamps are greater.
             self.hybrid_clock.observe(through);
             partitions.record_local_timestamp(through);

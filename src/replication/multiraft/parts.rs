@@ -161,7 +161,6 @@ impl RaftParts {
             leaders: Arc::clone(&leaders),
             disk: Arc::clone(&disk),
             nodes: Arc::clone(&self.nodes),
-            groups: Arc::clone(&self.groups),
             table: Arc::clone(&self.table),
             health: Arc::clone(&self.health),
             hybrid_clock: self.hybrid_clock,

@@ -91,7 +91,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     )
     .query(&[Parameter::Choice(
         "force",
-        "Drops the namespace even if its home region is unreachable",
+        "Drops the namespace even if its home region is unreachable or a region does not confirm",
         &["true", "false"],
     )])
     .responses(204, "Dropped, or did not exist", BodyContentType::Empty),

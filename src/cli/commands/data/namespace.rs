@@ -55,7 +55,7 @@ pub(crate) struct NamespaceDeleteArgs {
     /// Confirm the deletion, which cannot be undone
     #[arg(long)]
     yes: bool,
-    /// Delete the namespace even if its home region is unreachable
+    /// Delete the namespace even if its home region is unreachable or a region does not confirm
     #[arg(long)]
     force: bool,
     #[command(flatten)]

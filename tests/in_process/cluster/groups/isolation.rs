@@ -116,31 +116,6 @@ async fn reads_and_listings_fail_over_from_a_lagging_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strong_listing_reaches_a_remote_home_from_a_lagging_follower() {
-    let cluster = region_with_short_logs(3).region("us", 1).start().await;
-    let configured = cluster[0].api("PUT /v1/data/shop", &[], r#"{"home_region": "us"}"#);
-    configured.await.expect(200);
-    write_all(&cluster, "before").await;
-    cluster.converge().await;
-    let leader = cluster.leader_among(&[0, 1, 2], SYSTEM_PARTITION).await;
-    let follower = &cluster[(leader + 1) % 3];
-    let rows = SYSTEM_PARTITION.0.to_be_bytes();
-    let stall = follower.disk.stall.block(Access::Get, Family::Rows, &rows);
-    write(&cluster[leader], SYSTEM_PARTITION, "after").await;
-    // The first listing detects the lag.
-    let path = "/v1/data/shop/registers";
-    follower.get("local_quorum", path).await.expect(200);
-    // A forwarded request waits for this region's acknowledged writes, so the lag must end.
-    let recover = async {
-        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-        drop(stall);
-    };
-    let (listing, ()) = tokio::join!(follower.get("strong", path), recover);
-    assert_eq!(listing.expect(200).header("atoll-region"), "us");
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resyncing_partition_does_not_stall_its_group() {
     let (cluster, leader) = start().await;
     let stalls = [0, 1, 2].map(|index| {

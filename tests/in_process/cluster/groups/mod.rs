@@ -3,6 +3,7 @@
 
 mod forwarding;
 mod isolation;
+mod lagging;
 mod log;
 mod lost_quorum;
 mod splits;

@@ -253,11 +253,7 @@ impl Cluster {
         // The other regions are down, so us-east cannot check whether they have data.
         let us = cluster.us();
         us.start_with(&["--start-empty"]).await;
-        wait_until("us-east has started with no data", async || {
-            let response = us.call("GET", "/health/region", "").await;
-            check(response.status == 200, response.text())
-        })
-        .await;
+        wait_for_probes(us).await;
         cluster
     }
 
@@ -339,13 +335,8 @@ impl Cluster {
 
     /// Waits until every node passes the probe that a load balancer uses.
     pub(crate) async fn ready(&self) {
-        for node in self.nodes.iter().flat_map(|node| node.all()) {
-            wait_until(&format!("{} passes its probe", node.node()), async || {
-                let probe = node.try_call_one("GET", "/health/region", &[], Vec::new()).await;
-                let probe = probe.map_err(|error| error.to_string())?;
-                check(probe.status == 200, probe.text())
-            })
-            .await;
+        for node in &self.nodes {
+            wait_for_probes(node).await;
         }
     }
 
@@ -449,4 +440,16 @@ fn difference(digests: &[Value]) -> String {
         }
     }
     text
+}
+
+/// Waits until every node that receives the requests of `target` passes a load balancer's probe.
+async fn wait_for_probes(target: &Node) {
+    for node in target.all() {
+        wait_until(&format!("{} passes its probe", node.node()), async || {
+            let probe = node.try_call_one("GET", "/health/region", &[], Vec::new()).await;
+            let probe = probe.map_err(|error| error.to_string())?;
+            check(probe.status == 200, probe.text())
+        })
+        .await;
+    }
 }

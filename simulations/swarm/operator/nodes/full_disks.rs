@@ -135,10 +135,18 @@ fn check_engines(world: &World, site: Site, copies: &[CopyId]) -> Result<(), Str
 }
 
 /// Repeats a removal until it succeeds. A full node that needs a snapshot cannot catch up, so the
-/// operator tries another node, as the error advises. A "disk full" rejection is never evaded.
+/// operator tries another node or forces a drop, as the errors advise. A "disk full" rejection is
+/// never evaded.
 async fn send_removal(context: &Context, region: RegionId, call: &Call) -> Result<Reply, String> {
     let attempt = || async move {
-        let result = context.send(region, call).await.success();
+        let mut result = context.send(region, call).await.success();
+        if result
+            .as_ref()
+            .is_err_and(|error| error.contains("force the drop"))
+        {
+            let forced = Call::delete(format!("{}?force=true", call.path));
+            result = context.send(region, &forced).await.success();
+        }
         if result.as_ref().is_err_and(|error| !error.contains("disk full")) {
             context.switch_node(region);
         }

@@ -217,6 +217,7 @@ impl Upgrades {
         let reason = match timeout_at(deadline, finalizing).await {
             Ok(Ok(())) => {
                 let result = self.survey().await;
+                inject_bug!(FinalizeReportsEarly, return Ok(result));
                 // A node may have started since the check, or this call has completed an earlier level.
                 if result.state.active >= result.target {
                     return Ok(result);

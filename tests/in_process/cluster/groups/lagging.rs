@@ -3,6 +3,7 @@
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::store::Family;
+use serde_json::json;
 
 use super::{FAULTY, region, register, settle, write, write_all};
 use crate::harness::{Access, ClusterNode, StallGuard, TestCluster};
@@ -53,7 +54,11 @@ async fn strong_reads_reach_a_remote_home() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn eventual_listing_honors_a_session_whose_writer_is_down() {
-    let mut cluster = start("{}").await;
+    // Only `us` writes. A token with a timestamp of `eu` would make every listing catch up.
+    let mut cluster = region(3).region("us", 1).start().await;
+    settle(&cluster).await;
+    write(cluster.node("us-1"), FAULTY, "before").await;
+    cluster.converge().await;
     let (leader, follower) = leader_and_follower(&cluster, FAULTY).await;
     let stall = stall(&cluster[follower], FAULTY);
     let path = register(&cluster[leader], FAULTY);
@@ -81,8 +86,7 @@ async fn eventual_listing_honors_a_session_whose_writer_is_down() {
     let listing = cluster[follower]
         .request(&format!("GET {LISTING}"), &[level, session], "")
         .await;
-    let keys = listing.expect(200).json()["keys"].as_array().unwrap().len();
-    assert_eq!(keys, usize::from(cluster.config.partitions.get()) - 1);
+    assert_eq!(listing.expect(200).json()["keys"], json!([]));
     cluster.stop().await;
 }
 

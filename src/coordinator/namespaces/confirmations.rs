@@ -237,9 +237,14 @@ impl Confirmations {
         Ok(matches!(synced, Ok(Ok(()))))
     }
 
+    /// Returns whether `region` is connected, or may only be reconnecting. A node that has just
+    /// started has no connection even to a healthy region.
     fn may_respond(&self, region: RegionId) -> bool {
-        let peer = self.peers.region(&region);
-        peer.is_none_or(|peer| peer.links().iter().any(|link| self.peers.may_respond(link)))
+        let Some(peer) = self.peers.region(&region) else {
+            return true;
+        };
+        let is_connected = peer.links().iter().any(|link| self.peers.may_respond(link));
+        is_connected || self.peers.may_serve(peer, SYSTEM_PARTITION)
     }
 
     fn is_reachable(&self, region: RegionId) -> bool {

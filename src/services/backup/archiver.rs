@@ -333,6 +333,8 @@ impl Archiver {
         let state = self.writer.state_mut();
         state.advance(elapsed, self.log.clock.passed_time().min(reading), latest);
         if reading.plus(self.log.max_clock_drift) < state.reached {
+            // The step happened after the previous round.
+            state.add_repeated_period(reading.minus(elapsed), state.reached);
             state.reached
         } else {
             reading

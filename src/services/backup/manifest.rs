@@ -242,6 +242,12 @@ impl Manifest {
         (is_overdue && confirmed < self.newest_time()?).then_some(confirmed)
     }
 
+    /// Returns whether writes can be missing although the clock dated them before the newest restore point.
+    fn is_dated_ahead(&self) -> bool {
+        let last_round = self.state.last_round;
+        last_round.is_some_and(|round| self.state.repeated_until(round.time).is_some())
+    }
+
     /// Returns the restorable ranges in RFC 3339, rounded inward so that both ends are restorable.
     pub fn ranges(&self) -> impl Iterator<Item = (String, String)> {
         let newest = self.newest_time().unwrap_or_default();
@@ -258,7 +264,7 @@ impl Manifest {
     }
 
     /// Returns the open problems of the backup. Each kind has a fixed position.
-    pub fn conditions(&self, name: BackupName) -> [Option<Condition>; 5] {
+    pub fn conditions(&self, name: BackupName) -> [Option<Condition>; 6] {
         let condition = |applies: bool, severity, problem: &str, remedy: &str| {
             applies.then(|| Condition {
                 subject: Subject::Backups,
@@ -304,6 +310,12 @@ impl Manifest {
                 Severity::Notice,
                 "has unrecognized batches in quarantine",
                 "Copy any that you need, because they are deleted after a week: see `atoll backup list`.",
+            ),
+            condition(
+                self.is_dated_ahead(),
+                Severity::Notice,
+                "has a newest restore point that is dated ahead, because a clock was set back",
+                "Run `atoll backup create` before you rely on the backup for a recent write.",
             ),
         ]
     }

@@ -110,6 +110,16 @@ pub(super) async fn find_restore_point(
         );
         progress.count(RowOutcome::Warning, || Some(warning));
     }
+    if let RestorePoint::At(wanted) = point
+        && let Some(end) = manifest.state.repeated_until(wanted)
+    {
+        let warning = format!(
+            "a clock was set back and passed the requested time twice, so the writes of the second \
+             pass may be missing: use a time after {} to include them",
+            format_wall_time(end)
+        );
+        progress.count(RowOutcome::Warning, || Some(warning));
+    }
     let mut archived = time
         .min(job.requested_at)
         .min(manifest.newest_time().unwrap_or_default());

@@ -17,6 +17,8 @@ use crate::model::time::{Hlc, STEP_MAX, WallTime};
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Number of checkpoints at which the older half is thinned out. It keeps the state below 40 KiB.
 const CHECKPOINTS_MAX: usize = 2048;
+/// Number of [repeated periods](BackupState::repeated_periods) that are kept.
+const REPEATED_PERIODS_MAX: usize = 64;
 
 /// [`BackupState::reached`] catches up with a forward jump by this fraction of the elapsed time.
 const CATCH_UP_DIVISOR: u32 = 10;
@@ -65,6 +67,9 @@ pub struct BackupState {
     pub verify_next: Option<BatchId>,
     /// The time that the rounds have reached without a forward jump of the clock.
     pub reached: WallTime,
+    /// The most recent periods, as inclusive ranges, that the clock repeats because it was set back.
+    /// The rounds in such a period are dated ahead of the clock.
+    pub repeated_periods: Vec<(WallTime, WallTime)>,
 }
 
 impl BackupState {
@@ -92,6 +97,27 @@ impl BackupState {
         let by_clock = passed.min(expected.plus(elapsed / CATCH_UP_DIVISOR));
         let by_changes = latest.wall().min(expected);
         self.reached = self.reached.max(by_clock).max(by_changes);
+    }
+
+    /// Records that a round is dated `end`, although the clock may have been set back to `start`.
+    pub fn add_repeated_period(&mut self, start: WallTime, end: WallTime) {
+        let periods = &mut self.repeated_periods;
+        match periods.last_mut() {
+            Some(last) if start <= last.1 && last.0 <= end => *last = (last.0.min(start), last.1.max(end)),
+            _ => periods.push((start, end)),
+        }
+        if periods.len() > REPEATED_PERIODS_MAX {
+            periods.remove(0);
+        }
+    }
+
+    /// Returns the end of the repeated period that contains `time`. A restore point in that period
+    /// can be missing the writes that the clock dated before `time` after it was set back.
+    #[must_use]
+    pub fn repeated_until(&self, time: WallTime) -> Option<WallTime> {
+        let mut periods = self.repeated_periods.iter();
+        let period = periods.rfind(|(start, end)| *start <= time && time <= *end);
+        period.map(|(_, end)| *end)
     }
 
     pub fn add_checkpoint(&mut self, checkpoint: Checkpoint) {
@@ -217,6 +243,24 @@ mod tests {
             state.advance(Duration::from_secs(10), at(clock), Hlc::from_wall(at(latest)));
             assert_eq!(state.reached, at(reached));
         }
+    }
+
+    #[test]
+    fn repeated_periods_merge_and_are_bounded() {
+        let at = |seconds: u64| WallTime::from_millis(seconds * 1000);
+        let mut state = BackupState::default();
+        for (start, end) in [(940, 1000), (950, 1005), (2000, 2010)] {
+            state.add_repeated_period(at(start), at(end));
+        }
+        assert_eq!(state.repeated_until(at(939)), None);
+        assert_eq!(state.repeated_until(at(940)), Some(at(1005)));
+        assert_eq!(state.repeated_until(at(1006)), None);
+        assert_eq!(state.repeated_until(at(2010)), Some(at(2010)));
+        for second in 3000..3100 {
+            state.add_repeated_period(at(second), at(second));
+        }
+        assert_eq!(state.repeated_periods.len(), REPEATED_PERIODS_MAX);
+        assert_eq!(state.repeated_until(at(3099)), Some(at(3099)));
     }
 
     #[test]

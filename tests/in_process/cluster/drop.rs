@@ -14,7 +14,7 @@ use atoll_core::model::time::Hlc;
 use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::Family;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::harness::api_client::TestServer;
 use crate::harness::objects::content;
@@ -288,6 +288,26 @@ async fn partitioned_region_cannot_bring_back_data_or_settings() {
     for node in cluster.nodes() {
         until(async || keys(node, "shop").await.is_empty()).await;
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drop_after_a_start_allows_time_for_connecting() {
+    let mut cluster = TestCluster::builder()
+        .region("eu", 1)
+        .region("us", 1)
+        .start()
+        .await;
+    cluster[0].write("PUT /v1/data/shop/registers/k", "old").await;
+    cluster.converge().await;
+    cluster.stop_node("eu-1").await;
+    cluster.stop_node("us-1").await;
+    let started_at = Instant::now();
+    cluster.start_nodes(&["eu-1"]).await;
+    // At first, a stopped region cannot be distinguished from a region that loses handshakes.
+    cluster[0].write("DELETE /v1/data/shop", "").await;
+    let waited = started_at.elapsed();
+    assert!(waited >= Duration::from_millis(3900), "{waited:?}");
     cluster.stop().await;
 }
 

@@ -135,6 +135,11 @@ impl Listing {
             .any(|range| range[0].as_str() <= time && time <= range[1].as_str())
     }
 
+    /// Returns whether the listing warns that its newest restore point is ahead of the clock.
+    pub fn is_dated_ahead(&self) -> bool {
+        self.0["warnings"].to_string().contains("dated ahead")
+    }
+
     pub fn has_missing_chunks(&self) -> bool {
         self.0["missing_chunks"] != 0
     }

@@ -95,16 +95,6 @@ impl Activity for Erasure {
     }
 }
 
-/// Waits for a restore point after `time`, and returns the newest restore point.
-async fn restore_point_after(context: &Context, time: &str) -> Result<String, String> {
-    let find = || async move {
-        let listing = Listing::fetch(context, MAIN.name).await?;
-        let newest = listing.bounds().pop().filter(|newest| newest.as_str() > time);
-        newest.ok_or_else(|| format!("no restore point follows {time}: {}", listing.0))
-    };
-    context.eventually(find).await
-}
-
 pub struct Outage;
 
 #[async_trait]
@@ -125,12 +115,21 @@ impl Activity for Outage {
         let key = MAIN.key(Kind::Namespace, "during-outage");
         store(context, &key, Some(random_value(context, Kind::Namespace))).await?;
         let local = context.now();
-        let mut newest = format_wall_time(time::true_time().plus(CLOCK_ERROR_MAX));
-        // After the clocks were set back, rounds can be dated ahead of the true time. The first two
-        // restore points can then stem from rounds that started before the write.
-        for _ in 0..3 {
-            let listed = restore_point_after(context, &newest).await;
-            newest = listed.map_err(|error| format!("while {other} is down, {error}"))?;
+        let later = &format_wall_time(time::true_time().plus(CLOCK_ERROR_MAX));
+        let is_listed = || async move {
+            let listing = Listing::fetch(context, MAIN.name).await?;
+            if listing.bounds().last() >= Some(later) {
+                return Ok(listing);
+            }
+            Err(format!(
+                "{later} does not become a restore point while {other} is down: {}",
+                listing.0
+            ))
+        };
+        let listing = context.eventually(is_listed).await?;
+        if listing.is_dated_ahead() {
+            // The listing's warning gives this advice.
+            commands::complete(context, MAIN.name, "create").await?;
         }
         let copy = RestoredCopy {
             backup: MAIN,

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod backup_claim;
+mod backup_clock;
 mod backup_delegation;
 mod backup_placement;
 mod divided_jobs;

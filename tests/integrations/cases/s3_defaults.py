@@ -205,7 +205,8 @@ def use_boto3(_admin, writer, source):
 
 def use_django(_admin, writer, _source):
     if not settings.configured:
-        settings.configure()
+        # Later cases share these settings, and `override_settings` cannot restore an empty key.
+        settings.configure(SECRET_KEY="s3-defaults")
     storage = S3Storage(bucket_name="app", endpoint_url=writer.url, access_key=writer.id, secret_key=writer.secret)
     name = storage.save(f"django/{KEY}", ContentFile(b"hello"))
     check(fetch(200, storage.url(name)).content == storage.open(name).read() == b"hello", "wrong content")

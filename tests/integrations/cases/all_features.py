@@ -250,8 +250,11 @@ class AllFeatures:
         # The mock Kafka cluster retains only a few megabytes.
         self.sinks["kafka"].messages()
         for node in self.nodes:
-            page = retry(f"{node.name} returns its metrics", lambda: request(node, "GET", "/metrics").read().decode())
-            self.metrics |= set(re.findall(r"^atoll_(\w+).* [1-9]\S*$", page, re.MULTILINE))
+            self.record_metrics(node)
+
+    def record_metrics(self, node):
+        page = retry(f"{node.name} returns its metrics", lambda: request(node, "GET", "/metrics").read().decode())
+        self.metrics |= set(re.findall(r"^atoll_(\w+).* [1-9]\S*$", page, re.MULTILINE))
 
     def read_feed(self):
         retry("the feed has caught up", lambda: [self.feed.read(self.first)])

@@ -280,7 +280,12 @@ def disks(sandbox):
     wait_for_stripes(nodes, "2+1")
 
     lines = (json.dumps({"at": 1_790_000_000 + n, "level": "info", "path": f"/orders/{random.randrange(9999)}"}) for n in range(200_000))
-    logs, before = "\n".join(lines).encode(), storage(nodes[0])["hot"]
+    logs = "\n".join(lines).encode()
+    # After a reload, the status marks its sizes as incomplete until every node has scanned its packs.
+    scanned = wait_for(nodes[0], "the scans are complete", lambda status: all(node["scan"] == "complete" for node in status["nodes"]))
+    before = scanned["hot"]
+    stored_bytes = sum(size for _, size in objects.values())
+    check(before["unique_bytes"] == stored_bytes, f"the status reports {before} for {stored_bytes} bytes")
     nodes[0].s3.put_object(Bucket=BUCKET, Key="logs", Body=logs)
     after = wait_for(nodes[0], "the logs are packed", lambda status: status["hot"]["unique_bytes"] == before["unique_bytes"] + len(logs))
     ratio = (after["hot"]["compressed_bytes"] - before["compressed_bytes"]) / len(logs)

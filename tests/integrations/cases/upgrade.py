@@ -118,6 +118,8 @@ class Upgrade(AllFeatures):
     @contextlib.contextmanager
     def down(self, node, binary, signal_number=signal.SIGTERM):
         """Stops a node, and restarts it with `binary` at the end of the block."""
+        # A restart resets the counters, and some events, such as a transition, occur only once.
+        self.record_metrics(node)
         self.check_stop(node)
         stopped = time.monotonic()
         stop(node, signal_number)

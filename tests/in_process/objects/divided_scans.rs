@@ -229,12 +229,17 @@ async fn erasure_covers_a_slot_that_moves_after_the_other_nodes_have_scanned() {
     until(async || !cluster.nodes().iter().any(is_owner)).await;
     wait_until("the other nodes have finished", async || {
         let status = cluster[0].request_ok(&status, "").await.json();
-        let text = status.to_string();
-        // The leader keeps the Raft entries that the stopped node needs.
-        let text = text.replacen(": truncating the Raft log", "", 1);
-        let is_awaited = |node: &ClusterNode| text.contains(&format!("node {}:", node.id));
         assert_ne!(status["state"], "complete");
-        check(!cluster.nodes().iter().any(is_awaited), status)
+        // The status also has the last report of the stopped node, which can name any step.
+        let text = status.to_string();
+        let count_running = |step: &str| {
+            let reports_step = |node: &&ClusterNode| text.contains(&format!("node {}: {step}", node.id));
+            cluster.nodes().iter().filter(reports_step).count()
+        };
+        let unfinished = count_running("");
+        let truncating = count_running("truncating the Raft log");
+        // The leader keeps the Raft entries that the stopped node needs.
+        check(unfinished == truncating && truncating <= 1, status)
     })
     .await;
     assert!(erased_cold_slots(&cold).is_empty());

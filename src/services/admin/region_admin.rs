@@ -55,11 +55,11 @@ pub struct RegionAdmin {
 }
 
 impl RegionAdmin {
-    /// Returns the current epoch and all regions, including removed regions.
-    pub async fn list(&self) -> (Epoch, Vec<RegionView>) {
+    /// Returns the current list and a view of each region in it, including removed regions.
+    pub async fn list(&self) -> (&RegionList, Vec<RegionView>) {
         let list = self.peers.list();
         let views = broadcast(list.entries(), |entry| self.view(entry));
-        (list.epoch(), views.responses().await)
+        (list, views.responses().await)
     }
 
     async fn view(&self, entry: &RegionEntry) -> RegionView {

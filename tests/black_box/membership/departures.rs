@@ -68,6 +68,12 @@ async fn region_is_evicted_readmitted_and_decommissioned() {
     eu.start().await;
     let unconfirmed = run(eu, &["region", "list"]).stdout;
     assert!(!unconfirmed.contains("active"), "{unconfirmed}");
+    let listed = run(eu, &["region", "list", "--json"]).stdout;
+    let listed: Value = serde_json::from_str(&listed).unwrap();
+    for region in listed["regions"].as_array().unwrap() {
+        assert_eq!(region["state"], "unconfirmed");
+        assert_eq!(region["voter"], false);
+    }
     us.resume("eu-west").await;
     wait_until("the region is active", async || {
         let listed = run(eu, &["region", "list"]).stdout;

@@ -22,11 +22,9 @@ import {
 
 export function regionsPage() {
   const list = async () => {
-    const { epoch, regions, partitions } = await get("cluster/regions");
-    // At epoch 0, the node has only the list from regions.toml, in which all regions are active.
-    const override = epoch === 0 ? { state: "unconfirmed" } : {};
+    const { regions, partitions } = await get("cluster/regions");
     return regions.map((region) =>
-      h("", { "data-key": region.region }, regionCard({ ...region, ...override }, partitions)),
+      h("", { "data-key": region.region }, regionCard(region, partitions)),
     );
   };
   return [

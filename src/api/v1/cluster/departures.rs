@@ -127,13 +127,15 @@ const SUCCESSOR: Parameter = Text(
 );
 
 async fn detail(api: &ClusterApi, region: RegionId) -> Result<RegionDetail, Problem> {
+    // Read first, because the view may come from a provisional list that is replaced meanwhile.
+    let list = api.peers.list();
     let view = api.departures.view(region).await?;
     let urls = api.settings.node_urls.iter();
     let others = urls.filter(|(other, _)| *other != region && api.regions.contains(other));
     let homes = view.homes.iter().take(limits::LISTING_MAX);
     Ok(RegionDetail {
         region: region.to_string(),
-        state: regions::describe_membership(view.state),
+        state: regions::describe_state(list, view.state),
         successor: view.successor.to_string(),
         home_count: view.homes.len() as u64,
         homes: homes.map(ToString::to_string).collect(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_client::admin::regions::{Region, RegionMembership, RegionRole, Regions};
 use atoll_core::config::HostPort;
-use atoll_core::model::cluster::{MemberState, NodeAddress};
+use atoll_core::model::cluster::{MemberState, NodeAddress, RegionList};
 use atoll_services::admin::RegionView;
 use axum::http::StatusCode;
 use tokio::time::Instant;
@@ -61,13 +61,23 @@ pub(super) fn describe_membership(state: MemberState) -> RegionMembership {
     RegionMembership::from(state.to_string().as_str())
 }
 
-fn describe_region(view: &RegionView) -> Region {
+/// Describes a region's state in `list`. A provisional list only repeats regions.toml, and has every
+/// region as active, including a region that is still joining.
+pub(super) fn describe_state(list: &RegionList, state: MemberState) -> RegionMembership {
+    if list.is_provisional() {
+        RegionMembership::Unconfirmed
+    } else {
+        describe_membership(state)
+    }
+}
+
+fn describe_region(list: &RegionList, view: &RegionView) -> Region {
     let settings = view.entry.secondary.unwrap_or_default();
     Region {
         region: view.entry.id.to_string(),
-        state: describe_membership(view.entry.state),
+        state: describe_state(list, view.entry.state),
         suspended: view.is_suspended,
-        voter: view.entry.state.is_voter(),
+        voter: view.entry.state.is_voter() && !list.is_provisional(),
         role: view
             .entry
             .secondary
@@ -83,12 +93,12 @@ fn describe_region(view: &RegionView) -> Region {
 }
 
 pub(super) async fn describe(api: &ClusterApi) -> Regions {
-    let (epoch, regions) = api.region_admin.list().await;
+    let (list, views) = api.region_admin.list().await;
     Regions {
-        epoch: epoch.0,
+        epoch: list.epoch().0,
         taken_over: api.peers.secondary().is_some() && api.peers.takeover.is_active(),
         partitions: api.identity.partitions.get(),
-        regions: regions.iter().map(describe_region).collect(),
+        regions: views.iter().map(|view| describe_region(list, view)).collect(),
     }
 }
 

@@ -74,10 +74,12 @@ pub(crate) async fn decommission(
         return Ok(CommandOutcome::Success);
     }
     let (_, list) = client.regions().await?;
-    let mut active = list
-        .regions
-        .iter()
-        .filter(|found| found.state == RegionMembership::Active);
+    let mut active = list.regions.iter().filter(|found| {
+        matches!(
+            found.state,
+            RegionMembership::Active | RegionMembership::Unconfirmed
+        )
+    });
     if active
         .clone()
         .any(|found| found.region == region.as_str() && found.epoch.is_some())

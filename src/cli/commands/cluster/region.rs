@@ -186,8 +186,7 @@ pub(crate) async fn wait_until_active(client: &Client, name: RegionId) -> Result
     loop {
         let (_, list) = client.regions().await?;
         let region = list.regions.iter().find(|found| found.region == name.as_str());
-        let Some(region) = region.filter(|region| region.voter || region.state == RegionMembership::Joining)
-        else {
+        let Some(region) = region.filter(|region| region.voter || may_be_joining(region)) else {
             return Err(CliError::Input(format!(
                 "region {name} was removed before it became active: see `atoll region list`"
             )));
@@ -199,6 +198,13 @@ pub(crate) async fn wait_until_active(client: &Client, name: RegionId) -> Result
             .report_and_pause(format!("{name}: {}", progress(region, list.partitions)))
             .await;
     }
+}
+
+fn may_be_joining(region: &Region) -> bool {
+    matches!(
+        region.state,
+        RegionMembership::Joining | RegionMembership::Unconfirmed
+    )
 }
 
 fn progress(region: &Region, partitions: u16) -> String {
@@ -227,15 +233,8 @@ fn role(region: &Region) -> String {
     }
 }
 
-/// Returns whether the node has only the list from its `regions.toml`, in which all regions are active.
-fn is_provisional(list: &Regions) -> bool {
-    list.epoch == 0
-}
-
-fn state(list: &Regions, region: &Region) -> String {
-    if is_provisional(list) {
-        "unconfirmed".to_owned()
-    } else if region.suspended {
+fn state(region: &Region) -> String {
+    if region.suspended {
         format!("{} (suspended)", region.state)
     } else {
         region.state.to_string()
@@ -259,7 +258,7 @@ fn table(list: &Regions) -> String {
     for region in &list.regions {
         table.add_row([
             region.region.clone(),
-            state(list, region),
+            state(region),
             region.nodes.len().to_string(),
             optional(region.epoch),
             optional(region.incarnation),
@@ -267,7 +266,7 @@ fn table(list: &Regions) -> String {
             role(region),
         ]);
     }
-    if is_provisional(list) {
+    if list.epoch == 0 {
         return format!(
             "{}\nthis list is from regions.toml, because the node has not synchronized with the other \
              regions yet; if that persists, see `atoll status`",

@@ -14,7 +14,8 @@ use crate::node::{NodeClient, RequestPath};
 pub struct RegionDetail {
     /// Region name.
     pub region: String,
-    /// `joining`, `active`, `leaving`, `evicting` or `removed`.
+    /// `joining`, `active`, `leaving`, `evicting` or `removed`. `unconfirmed` while the responding
+    /// node has only the list from its regions.toml.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub state: RegionMembership,
     /// The region that takes over if this region departs.

@@ -28,13 +28,14 @@ pub struct Regions {
 pub struct Region {
     /// Region name.
     pub region: String,
-    /// `joining`, `active`, `leaving`, `evicting` or `removed`.
+    /// `joining`, `active`, `leaving`, `evicting` or `removed`. `unconfirmed` while the responding
+    /// node has only the list from its regions.toml.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub state: RegionMembership,
     /// Whether an unfinished eviction has suspended the region, so that its changes are rejected.
     #[serde(default)]
     pub suspended: bool,
-    /// Whether the region counts in global quorums.
+    /// Whether the region counts in global quorums. `false` while the state is `unconfirmed`.
     pub voter: bool,
     /// `primary`, or `secondary` if the region forwards writes.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
@@ -63,6 +64,7 @@ open_enum! {
         Leaving = "leaving",
         Evicting = "evicting",
         Removed = "removed",
+        Unconfirmed = "unconfirmed",
     }
 }
 

@@ -105,7 +105,8 @@ impl ParsedSize {
         for pair in text.windows(2) {
             match pair {
                 b"</" => elements -= 1,
-                b"<!" | b"&#" => normalized = (ESCAPE_FACTOR * text.len()).min(limits::S3_DOCUMENT_BYTES_MAX),
+                // CDATA sections grow when they are escaped. Character references only shrink.
+                b"<!" => normalized = (ESCAPE_FACTOR * text.len()).min(limits::S3_DOCUMENT_BYTES_MAX),
                 _ => {}
             }
         }

@@ -3,10 +3,13 @@
 //!
 //! The node runs on the test's thread, which is the only thread that is measured.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::endpoints::{BodyContentType, Parameter, Payload, Schemas};
 use atoll_core::model::limits;
+use atoll_core::model::security::Principal;
+use atoll_node::test_kit::ports_on;
 use atoll_runtime::admission::Scratch;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -14,8 +17,10 @@ use bytes::Bytes;
 use counting_allocator::{CountingAllocator, Meter};
 use serde_json::Value;
 
-use crate::api::access::AuthServer;
-use crate::api::route_table::Route;
+use crate::api::access::{AuthServer, id_of};
+use crate::api::canaries::ONE_REGION;
+use crate::api::route_table::{Route, send_s3};
+use crate::harness::s3_client::{assert_s3_error, texts};
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
@@ -243,6 +248,13 @@ fn s3_bodies(name: &str) -> Vec<Input> {
                     "]]></Delete>",
                     limits::S3_DOCUMENT_BYTES_MAX,
                 ));
+                // Character references make the node rewrite the document, and an error may quote it.
+                bodies.push(fill(
+                    "<Delete><Quiet>&#128512;",
+                    "&#1;",
+                    "</Quiet></Delete>",
+                    4 * BODY_BYTES,
+                ));
             }
             bodies
         }
@@ -445,6 +457,31 @@ async fn maximal_valid_values_are_accepted() {
     node.send_body(&key, "POST /v1/data/shop/batch", &headers, &batch)
         .await
         .expect(200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn maximal_multipart_completion_is_admitted_during_another_upload() {
+    let node = AuthServer::start_in(ONE_REGION, None, ports_on(&Arc::default())).await;
+    let key = node.key("role=admin&tenant=acme").await;
+    let access = &node.server.node.handles().access;
+    let usage = access.usage(Principal::Key(id_of(&key)));
+    let admitter = &node.server.node.coordinator().admitter;
+    let upload = admitter.admit(0, usage.as_ref()).unwrap();
+    upload.count_body(1024 * 1024).unwrap();
+
+    let post = async |target: &str, body: String| send_s3(&node, &key, target, &[], body.into()).await;
+    post("PUT /files", String::new()).await.expect(200);
+    let created = post("POST /files/k?uploads", String::new()).await.expect(200);
+    let target = format!("POST /files/k?uploadId={}", texts(&created, "UploadId")[0]);
+    // Go's XML encoder writes quotes as character references.
+    let etag = format!("<ETag>&#34;{}&#34;</ETag>", "0".repeat(32));
+    let checksum = format!("<ChecksumSHA256>{}</ChecksumSHA256>", STANDARD.encode([0; 32]));
+    let parts: String = (1..=limits::UPLOAD_PARTS_MAX)
+        .map(|number| format!("<Part>{checksum}{etag}<PartNumber>{number}</PartNumber></Part>"))
+        .collect();
+    let document = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
+    // No part was uploaded, which the node detects only after it has parsed the document.
+    assert_s3_error(&post(&target, document).await, 400, "InvalidPart");
 }
 
 /// minio/minio#5887: input that was read before authentication had no memory limit.

@@ -220,6 +220,47 @@ async fn fields_after_the_file_of_a_form_are_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn form_that_cannot_succeed_stores_nothing() {
+    let client = Client::start().await;
+    let headers = [("content-type", "multipart/form-data; boundary=x")];
+    for field in [
+        ("success_action_status", "201"),
+        ("success_action_status", "+201"),
+        ("success_action_redirect", "done.html"),
+        ("success_action_redirect", ""),
+        ("redirect", "https://example.com/\t"),
+    ] {
+        let body = form(&[("key", "a\u{1}"), field], "hello");
+        let rejected = client.send("POST /photos", &headers, body).await;
+        assert_s3_error(&rejected, 400, "InvalidArgument");
+        assert_s3_error(&client.call("GET /photos/a%01").await, 404, "NoSuchKey");
+    }
+    let fields = [
+        ("key", "a\u{1}"),
+        ("success_action_status", "201"),
+        ("success_action_redirect", "https://example.com/"),
+    ];
+    let body = form(&fields, "hello");
+    let truncated = body.replace("--x--\r\n", "--x");
+    let rejected = client.send("POST /photos", &headers, truncated).await;
+    assert_s3_error(&rejected, 400, "InvalidRequest");
+    assert_s3_error(&client.call("GET /photos/a%01").await, 404, "NoSuchKey");
+    client.send("POST /photos", &headers, body).await.expect(303);
+}
+
+#[tokio::test(start_paused = true)]
+async fn form_boundary_has_a_length_limit() {
+    let client = Client::start().await;
+    for (length, status) in [(256, 204), (257, 400)] {
+        let boundary = "b".repeat(length);
+        let content_type = format!("multipart/form-data; boundary={boundary}");
+        let body = form(&[("key", "k")], "hello").replace("--x", &format!("--{boundary}"));
+        let headers = [("content-type", content_type.as_str())];
+        client.send("POST /photos", &headers, body).await.expect(status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn form_cannot_hide_other_fields_behind_a_second_boundary() {
     let client = Client::start().await;
     let hidden = form(&[("key", "hidden")], "hello").replace("--x", "--y");

@@ -14,7 +14,7 @@ use atoll_core::model::limits;
 use atoll_core::model::security::Principal;
 use atoll_runtime::admission::Admission;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
@@ -22,6 +22,7 @@ use memchr::memmem;
 use s3s::S3ErrorCode;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use serde_json::Value;
+use url::Url;
 
 use crate::parsing::{self, ParsedSize};
 use crate::s3::protocol::errors::{S3Error, S3Result, error, invalid_argument, invalid_request};
@@ -34,6 +35,9 @@ use crate::server::HttpConnection;
 
 /// Placeholder that is replaced with the file name in every field.
 const FILE_NAME: &str = "${filename}";
+/// Maximum length of a multipart boundary, which bounds the work for each piece of the body.
+/// RFC 2046 allows 70 bytes, but some clients send more.
+const BOUNDARY_BYTES_MAX: usize = 256;
 
 /// Returns whether s3s treats the request as a form. Like s3s, matches the media type
 /// case-insensitively.
@@ -162,11 +166,13 @@ impl FormFields {
     /// Encodes the form for s3s, up to the start of the file content.
     pub(in crate::s3) fn encode(&self) -> Bytes {
         let start = format!("--{}\r\nContent-Disposition: form-data", self.canonical_boundary);
-        let fields = self.values.iter();
-        let fields = fields.map(|(name, value)| format!("{start}; name=\"{name}\"\r\n\r\n{value}\r\n"));
+        let mut form = String::new();
+        for (name, value) in &self.values {
+            form += &format!("{start}; name=\"{name}\"\r\n\r\n{value}\r\n");
+        }
         // s3s expands the placeholder in the key again. With this file name, that has no effect.
-        let file = format!("{start}; name=\"file\"; filename=\"{FILE_NAME}\"\r\n\r\n");
-        fields.chain([file]).collect::<String>().into()
+        form += &format!("{start}; name=\"file\"; filename=\"{FILE_NAME}\"\r\n\r\n");
+        form.into()
     }
 
     /// Makes the request headers describe the form that s3s receives.
@@ -206,19 +212,38 @@ impl FormFields {
         }
     }
 
+    /// Checks that s3s can build the requested response. Otherwise the request would fail after the
+    /// object is stored.
+    fn check_success_action(&self) -> Result<(), S3Error> {
+        // Unlike `Self::get`, s3s does not ignore an empty field.
+        let redirect = ["success_action_redirect", "redirect"]
+            .into_iter()
+            .find_map(|name| self.values.get_key_value(name));
+        if let Some((name, url)) = redirect {
+            if url.contains(char::is_control) || Url::parse(url).is_err() {
+                let detail = format!("the field {name} is not an absolute URL: correct or remove the field");
+                return Err(invalid_argument(detail));
+            }
+            return Ok(());
+        }
+        let status = self.get("success_action_status").unwrap_or_default();
+        let has_xml_response = status.parse() == Ok(StatusCode::CREATED.as_u16());
+        let key = self.get("key").unwrap_or_default();
+        if has_xml_response && key.contains(is_forbidden_in_xml) {
+            let detail = "the key has a control character, which an XML response cannot contain: set \
+                 success_action_status to 200 or 204";
+            return Err(invalid_argument(detail));
+        }
+        Ok(())
+    }
+
     /// Checks the fields and returns the headers of the equivalent PUT request.
     ///
     /// # Errors
     /// 403 if the policy is not met, 400 for an invalid field, and 501 for an unsupported feature.
     pub(in crate::s3) fn headers(&self) -> Result<HeaderMap, S3Error> {
         self.check_policy()?;
-        // s3s would fail to serialize the response after the object is stored.
-        let key = self.get("key").unwrap_or_default();
-        if self.get("success_action_status") == Some("201") && key.contains(is_forbidden_in_xml) {
-            let detail = "the key has a control character, which an XML response cannot contain: set \
-                 success_action_status to 200 or 204";
-            return Err(invalid_argument(detail));
-        }
+        self.check_success_action()?;
         for (name, alias) in [("acl", "x-amz-acl"), ("tagging", "x-amz-tagging")] {
             if self.get(name).is_some() && self.get(alias).is_some() {
                 return Err(invalid_argument(format!(
@@ -305,6 +330,11 @@ impl<'a> Fields<'a> {
         let boundary = self.boundary.strip_prefix("--").unwrap_or_default();
         if boundary.is_empty() || !content_type.contains(boundary) {
             return Err(malformed());
+        }
+        if boundary.len() > BOUNDARY_BYTES_MAX {
+            let detail =
+                format!("the multipart boundary is too long: use at most {BOUNDARY_BYTES_MAX} bytes");
+            return Err(error(S3ErrorCode::MalformedPOSTRequest, detail));
         }
         let is_signed = ["signature", "x-amz-signature"]
             .iter()

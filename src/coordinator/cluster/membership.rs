@@ -229,7 +229,11 @@ impl RegionListManager {
         }
     }
 
-    async fn changeable_list(&self, deadline: Instant) -> Result<Arc<RegionList>, RequestError> {
+    /// Returns the list that a change would replace, after waiting for a recorded list.
+    ///
+    /// # Errors
+    /// Fails if the list is still provisional at `deadline`, or if this region is not a voter.
+    pub async fn changeable_list(&self, deadline: Instant) -> Result<Arc<RegionList>, RequestError> {
         // A new region has no recorded list until shortly after it has reached the other regions.
         let changes = || self.peers.subscribe().or(self.groups.subscribe());
         let is_recorded = || {

@@ -155,6 +155,10 @@ impl RegionAdmin {
         is_forced: bool,
         deadline: Instant,
     ) -> Result<(), RequestError> {
+        // The roles in a provisional list only repeat regions.toml, which may be outdated.
+        if self.peers.list().is_provisional() {
+            self.membership.changeable_list(deadline).await?;
+        }
         let transition = |list: &RegionList| list.set_role(region, secondary);
         transition(self.peers.list())?;
         if self.peers.list().secondary(&region) == secondary {

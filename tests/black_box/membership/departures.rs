@@ -74,6 +74,13 @@ async fn region_is_evicted_readmitted_and_decommissioned() {
         assert_eq!(region["state"], "unconfirmed");
         assert_eq!(region["voter"], false);
     }
+    // The role in regions.toml is no evidence that the region is already a primary.
+    let promoted = run(eu, &["region", "promote", "us-east"]);
+    assert!(
+        promoted.stderr.contains("has not yet reached"),
+        "{}",
+        promoted.stderr
+    );
     us.resume("eu-west").await;
     wait_until("the region is active", async || {
         let listed = run(eu, &["region", "list"]).stdout;

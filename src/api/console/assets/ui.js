@@ -209,6 +209,7 @@ const TONES = {
     "paused",
     "resync",
     "joining",
+    "unconfirmed",
     "leaving",
     "drained",
     "draining",

@@ -74,6 +74,7 @@ pub(crate) async fn decommission(
         return Ok(CommandOutcome::Success);
     }
     let (_, list) = client.regions().await?;
+    // An unconfirmed region is active according to regions.toml.
     let mut active = list.regions.iter().filter(|found| {
         matches!(
             found.state,

@@ -62,8 +62,10 @@ mod construction;
 pub mod internals;
 pub mod jobs;
 pub mod join;
+mod json_text;
 pub mod merge_handlers;
 pub mod redaction;
 
 pub use cluster_metadata::ClusterMetadata;
 pub use construction::{ErasureParts, ServiceLayer, ServiceParts};
+pub use json_text::JsonText;

@@ -1,8 +1,13 @@
 //! Tests of the map endpoints.
 
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::request::{Action, Operation, Precondition, Transaction, WriteRequest};
 use serde_json::json;
 
+use crate::harness::TestCluster;
 use crate::harness::api_client::TestServer;
+use crate::harness::objects::{key, photos};
 
 const POST: &str = "POST /v1/data/shop/maps/k";
 const GET: &str = "GET /v1/data/shop/maps/k";
@@ -63,6 +68,27 @@ async fn values_keep_their_text() {
     }
     let other = server.call("GET /v1/data/shop/maps/k/g%2F1").await;
     assert_eq!(other.expect(200).body, long);
+}
+
+/// Version 1.0.0 accepted this value, which `serde_json` can no longer hold as a `RawValue`.
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_value_with_a_reserved_key_is_returned() {
+    let cluster = TestCluster::builder().region("eu", 1).start().await;
+    let node = &cluster[0];
+    let text = r#"{"a":{"$serde_json::private::RawValue":"1"}}"#;
+    let update = Operation::UpdateMap {
+        set: vec![(SubKey::new("f").unwrap(), text.into())],
+        remove: Vec::new(),
+    };
+    let write = WriteRequest::new(photos(), key("k"), Precondition::None, update);
+    let action = Action::Write(Transaction::single(write));
+    node.execute(Consistency::LocalQuorum, action).await.unwrap();
+    for path in ["maps/k", "maps/k/f", "changes?follow=false&from=snapshot"] {
+        let response = node.request_ok(&format!("GET /v1/data/photos/{path}"), "").await;
+        let body = String::from_utf8_lossy(&response.body);
+        assert!(body.contains(text), "{path}: {body}");
+    }
+    cluster.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

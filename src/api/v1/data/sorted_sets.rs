@@ -7,6 +7,7 @@ use atoll_core::model::records::RecordType::SortedSet;
 use atoll_core::model::records::rows::{Collection, FieldUpdate, Number};
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
+use atoll_services::JsonText;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -152,7 +153,7 @@ struct ScoredMember<'a> {
     member: &'a str,
     /// The score in this region.
     #[schema(value_type = f64)]
-    score: &'a RawValue,
+    score: JsonText<'a>,
     /// Expiration time (RFC 3339). Omitted if the member has no TTL of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
@@ -222,7 +223,7 @@ fn render_member(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     };
     let response = responses::json(&ScoredMember {
         member,
-        score: &raw_number(score),
+        score: raw_number(score).into(),
         expires_at: row.expires_at().map(time_text),
     });
     let version = row.as_field().and_then(|field| field.version());

@@ -2,6 +2,7 @@
 
 use atoll_core::model::records::change::{ConflictPolicy, Content};
 use atoll_core::model::records::rows::{Number, RegisterRow, Row};
+use atoll_services::JsonText;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
@@ -19,7 +20,7 @@ pub(super) struct RecordValue {
     /// The text of a register, the value of a counter or the JSON of a map field.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<serde_json::Value>)]
-    value: Option<Box<RawValue>>,
+    value: Option<JsonText<'static>>,
     /// The bytes of a register that is not UTF-8 text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
@@ -72,7 +73,7 @@ impl RecordValue {
                 ..Self::default()
             },
             Row::Field(field) => Self {
-                value: field.value().map(|json| raw_json(&json).to_owned()),
+                value: field.value().map(|json| raw_json(&json).into_owned()),
                 version: field.version().map(|version| version.to_string()),
                 ..Self::default()
             },
@@ -95,7 +96,7 @@ impl RecordValue {
 
     fn counter(value: i128) -> Self {
         Self {
-            value: Some(raw_number(Number::Integer(value))),
+            value: Some(raw_number(Number::Integer(value)).into()),
             value_text: text_if_large(value),
             ..Self::default()
         }
@@ -130,7 +131,7 @@ impl RecordValue {
         let text = str::from_utf8(&content.payload).ok();
         let text = text.filter(|text| !text.contains('\0'));
         Self {
-            value: text.and_then(|text| to_raw_value(text).ok()),
+            value: text.and_then(|text| to_raw_value(text).ok()).map(JsonText::from),
             value_base64: text.is_none().then(|| STANDARD.encode(&content.payload)),
             content_type: Some(content.content_type.clone()),
             expires_at: content.expires_at.map(time_text),
@@ -141,10 +142,10 @@ impl RecordValue {
 
 /// Wraps stored JSON text for embedding in a response. Text that only a faulty peer can have
 /// written becomes `null`, so that it cannot make the whole response unreadable.
-pub(super) fn raw_json(json: &[u8]) -> &RawValue {
-    serde_json::from_slice(json).unwrap_or(RawValue::NULL)
+pub(super) fn raw_json(json: &[u8]) -> JsonText<'_> {
+    JsonText::new(json).unwrap_or(JsonText::NULL)
 }
 
 pub(super) fn raw_number(number: Number) -> Box<RawValue> {
-    raw_json(number.to_string().as_bytes()).to_owned()
+    RawValue::from_string(number.to_string()).unwrap_or_default()
 }

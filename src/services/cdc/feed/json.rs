@@ -14,8 +14,9 @@ use atoll_core::model::time::Hlc;
 use atoll_runtime::env::format_wall_time;
 use data_encoding::BASE64;
 use serde::Serialize;
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::to_raw_value;
 
+use crate::JsonText;
 /// Formats the physical part of a timestamp in RFC 3339 with microseconds, which sorts as text.
 pub(crate) fn format_timestamp(timestamp: Hlc) -> String {
     humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(timestamp.wall().as_micros()))
@@ -102,8 +103,8 @@ struct Contents<'a> {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Data<'a> {
-    Value(Box<RawValue>),
-    Score(Box<RawValue>),
+    Value(JsonText<'a>),
+    Score(JsonText<'a>),
     ValueBase64(String),
     Object(Object<'a>),
 }
@@ -160,6 +161,10 @@ impl<'a> ChangeJson<'a> {
     }
 }
 
+fn to_json<'a>(value: impl Serialize) -> Option<JsonText<'a>> {
+    to_raw_value(&value).ok().map(JsonText::from)
+}
+
 impl<'a> Contents<'a> {
     fn new(value: &'a Value) -> Self {
         let (value, expires_at) = match value {
@@ -177,20 +182,19 @@ impl<'a> Contents<'a> {
             Value::Object(object) => return Self::object(object),
             Value::Bounded { value, floor } => {
                 return Self {
-                    data: to_raw_value(value).ok().map(Data::Value),
+                    data: to_json(value).map(Data::Value),
                     floor: Some(*floor),
                     ..Self::default()
                 };
             }
             Value::CollectionTtl { expires_at } => (None, &Some(*expires_at)),
             Value::Member { expires_at } => (None, expires_at),
-            Value::Counter { value, expires_at } => (to_raw_value(value).ok(), expires_at),
-            Value::Flag { enabled, expires_at } => (to_raw_value(enabled).ok(), expires_at),
-            // An event must fit on one line. In JSON text, a line break can only be white space.
-            Value::Field { json, expires_at } => (
-                RawValue::from_string(String::from_utf8_lossy(json).replace(['\n', '\r'], " ")).ok(),
-                expires_at,
-            ),
+            Value::Counter { value, expires_at } => (to_json(value), expires_at),
+            Value::Flag { enabled, expires_at } => (to_json(enabled), expires_at),
+            // An event must fit on one line.
+            Value::Field { json, expires_at } => {
+                (JsonText::new(json).map(JsonText::into_single_line), expires_at)
+            }
         };
         Self {
             data: value.map(Data::Value),
@@ -203,7 +207,7 @@ impl<'a> Contents<'a> {
         let text = str::from_utf8(&content.payload)
             .ok()
             .filter(|text| !text.contains('\0'));
-        let text = text.and_then(|text| to_raw_value(text).ok());
+        let text = text.and_then(to_json);
         Self {
             data: Some(text.map_or_else(|| Data::ValueBase64(BASE64.encode(&content.payload)), Data::Value)),
             content_type: Some(&content.content_type),

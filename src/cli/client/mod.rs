@@ -68,8 +68,9 @@ impl Client {
         let key = credentials::key_to_send(std::slice::from_ref(&base), options)?;
         let mut client = Self::without_key(base, options, timeout)?;
         if let Some(key) = key {
-            let mut value =
-                HeaderValue::from_str(&key.authorization()).expect("a key has only visible ASCII");
+            // The secret of an imported key may contain non-ASCII text, which `from_str` rejects.
+            let mut value = HeaderValue::from_bytes(key.authorization().as_bytes())
+                .expect("a key has no control characters");
             // Keeps the key out of debug output.
             value.set_sensitive(true);
             client.headers.insert(AUTHORIZATION, value);
@@ -139,4 +140,19 @@ fn default_headers(options: &RequestOptions) -> Result<HeaderMap, ClientError> {
     insert("atoll-expect-region", options.expect_region.as_deref())?;
     insert("atoll-retry", options.retry_of.as_deref())?;
     Ok(headers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_may_contain_non_ascii_text() {
+        let options = RequestOptions {
+            key: options::BearerKey::parse("john.sécret-key"),
+            ..RequestOptions::for_test()
+        };
+        let client = Client::new("127.0.0.1:1".parse().unwrap(), &options).unwrap();
+        assert_eq!(client.headers[AUTHORIZATION], "Bearer john.sécret-key".as_bytes());
+    }
 }

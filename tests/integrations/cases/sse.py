@@ -212,6 +212,12 @@ def check_tools(sandbox, cluster):
     rclone(second, [], "copy", files, f":s3:{BUCKET}/default")
     rclone(second, [], "check", files, f":s3:{BUCKET}/default")
     check(second.s3.head_object(Bucket=BUCKET, Key="default/large")["SSEKMSKeyId"] == "default", "the default key was not used")
+    # boto3 cannot parse a response with a control character, so the test reads it from a presigned URL.
+    key_id = "arn:aws:kms:a\x01:1:key/default"
+    rule["ApplyServerSideEncryptionByDefault"]["KMSMasterKeyID"] = key_id
+    first.s3.put_bucket_encryption(Bucket=BUCKET, ServerSideEncryptionConfiguration={"Rules": [rule]})
+    with urllib.request.urlopen(first.s3.generate_presigned_url("get_bucket_encryption", {"Bucket": BUCKET})) as response:
+        check(key_id.encode() in response.read(), "the key ID was not returned unchanged")
     first.s3.delete_bucket_encryption(Bucket=BUCKET)
 
 

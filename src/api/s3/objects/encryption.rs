@@ -33,7 +33,7 @@ use crate::s3::protocol::errors::{
     S3Error, S3Result, custom_error, error, invalid_argument, invalid_request, malformed_xml, not_implemented,
 };
 use crate::s3::protocol::headers::add_header;
-use crate::s3::protocol::xml::{from_xml, to_xml};
+use crate::s3::protocol::xml::{from_xml, to_xml, with_client_text};
 use crate::s3::request::call::{Call, OpenBucket};
 use crate::s3::state::S3Api;
 use crate::server::Encrypted;
@@ -531,8 +531,9 @@ fn default_mode(
 }
 
 pub(in crate::s3) async fn bucket_default(call: &Call) -> S3Result<S3Response<GetBucketEncryptionOutput>> {
-    let stored = from_xml(&call.document(Document::Encryption).await?)?;
-    Ok(S3Response::new(GetBucketEncryptionOutput {
+    let stored: ServerSideEncryptionConfiguration = from_xml(&call.document(Document::Encryption).await?)?;
+    let response = with_client_text(S3Response::new(stored), |stored| stored.rules.clear())?;
+    Ok(response.map_output(|stored| GetBucketEncryptionOutput {
         server_side_encryption_configuration: Some(stored),
     }))
 }

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
+use atoll_core::model::cluster::FeatureLevel;
 use axum::body::Body;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,6 +12,7 @@ use data_encoding::HEXLOWER;
 use futures_util::stream;
 use s3s::crypto::{Checksum as _, Crc32, Sha256};
 
+use crate::harness::TestCluster;
 use crate::harness::api_client::{Headers, TestResponse};
 use crate::harness::s3_client::{Client, assert_s3_error, presigned, texts};
 
@@ -234,4 +236,20 @@ async fn a_location_that_cannot_be_returned_in_a_header_is_rejected() {
     let body = "<CreateBucketConfiguration><LocationConstraint>a\nb</LocationConstraint></CreateBucketConfiguration>";
     let created = client.send("PUT /music", &[], body).await;
     assert_s3_error(&created, 400, "InvalidLocationConstraint");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn multipart_uploads_use_only_the_algorithms_of_1_0_until_finalization() {
+    let builder = TestCluster::single_node().ports(|_, mut ports| {
+        ports.supported_level = FeatureLevel::OLDEST;
+        ports
+    });
+    let cluster = builder.start().await;
+    cluster[0].s3("PUT /photos", &[], "").await.expect(200);
+    for (algorithm, status) in [("SHA256", 200), ("SHA512", 400), ("MD5", 400), ("XXHASH3", 400)] {
+        let headers = [("x-amz-checksum-algorithm", algorithm)];
+        let created = cluster[0].s3("POST /photos/k?uploads", &headers, "").await;
+        created.expect(status);
+    }
+    cluster.stop().await;
 }

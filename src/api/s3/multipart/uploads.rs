@@ -174,6 +174,14 @@ pub(in crate::s3) async fn create(
     let mut bucket = call.bucket().await?;
     let key = key(&input.key)?;
     let (algorithm, kind) = checksum_settings(&input)?;
+    // A node of version 1.0 could not complete the upload, or would drop its checksum.
+    if algorithm.requires_level_3() && !Box::pin(call.api.barriers.is_enabled(call.step_timeout())).await {
+        return Err(invalid_request(format!(
+            "multipart uploads with {} checksums require feature level 3: use CRC32 or SHA256, or \
+             upgrade all nodes and run `atoll upgrade finalize`",
+            algorithm.name()
+        )));
+    }
     let tags = tags::from_header(input.tagging.as_deref())?;
     tags::check_new(call, (&bucket, &key), &tags)?;
     let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;

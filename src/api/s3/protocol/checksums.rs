@@ -82,6 +82,14 @@ impl Algorithm {
         }
     }
 
+    /// Returns whether the algorithm belongs to feature level 3. Version 1.0 has only the others.
+    pub(in crate::s3) fn requires_level_3(self) -> bool {
+        matches!(
+            self,
+            Self::Md5 | Self::Sha512 | Self::XxHash64 | Self::XxHash3 | Self::XxHash128
+        )
+    }
+
     /// Parses an algorithm name, ignoring case.
     pub(in crate::s3) fn parse(name: &str) -> Option<Self> {
         let mut all = Self::ALL.into_iter();

@@ -10,6 +10,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, RequestPath};
@@ -163,6 +164,10 @@ async fn follow(
 
 /// Formats a change event for people.
 fn describe(line: &str) -> String {
+    // `Value` misreads an object with the reserved key of `serde_json`, which `RawValue` rejects.
+    if serde_json::from_str::<&RawValue>(line).is_err() {
+        return line.to_owned();
+    }
     let event: Value = serde_json::from_str(line).unwrap_or_default();
     let field = |name: &str| event[name].as_str().map(str::to_owned);
     let part = field("member")
@@ -197,4 +202,19 @@ fn describe(line: &str) -> String {
         conflict,
     ];
     words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn event_with_a_reserved_key_is_shown_unchanged() {
+        assert_eq!(
+            describe(r#"{"key":"k","value":{"a":1}}"#),
+            r#"snapshot k = {"a":1}"#
+        );
+        let reserved = r#"{"key":"k","value":{"$serde_json::private::RawValue":"1"}}"#;
+        assert_eq!(describe(reserved), reserved);
+    }
 }

@@ -9,7 +9,8 @@ use serde_json::value::RawValue;
 /// The text of one valid JSON value, which `serde_json` serializes verbatim.
 ///
 /// [`RawValue`] rejects an object whose first key is its own marker, but version 1.0.0 has stored
-/// such values. This type serializes with the same marker, and accepts all valid JSON.
+/// such values. This type serializes with the same marker, and accepts all valid JSON. The marker is
+/// private to `serde_json`, so the tests of maps would detect a change.
 #[derive(Debug, Serialize)]
 #[serde(rename = "$serde_json::private::RawValue")]
 pub struct JsonText<'a> {

@@ -210,6 +210,7 @@ fn may_be_joining(region: &Region) -> bool {
 fn progress(region: &Region, partitions: u16) -> String {
     match (&region.state, region.epoch) {
         (RegionMembership::Removed | RegionMembership::Evicting, _) => "-".to_owned(),
+        (RegionMembership::Unconfirmed, Some(_)) => "waiting for the cluster's list".to_owned(),
         (RegionMembership::Joining, None) => {
             "waiting for its nodes to connect; see `atoll status`".to_owned()
         }
@@ -266,7 +267,8 @@ fn table(list: &Regions) -> String {
             role(region),
         ]);
     }
-    if list.epoch == 0 {
+    let is_provisional = list.epoch == 0;
+    if is_provisional {
         return format!(
             "{}\nthis list is from regions.toml, because the node has not synchronized with the other \
              regions yet; if that persists, see `atoll status`",

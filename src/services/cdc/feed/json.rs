@@ -17,6 +17,7 @@ use serde::Serialize;
 use serde_json::value::to_raw_value;
 
 use crate::JsonText;
+
 /// Formats the physical part of a timestamp in RFC 3339 with microseconds, which sorts as text.
 pub(crate) fn format_timestamp(timestamp: Hlc) -> String {
     humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(timestamp.wall().as_micros()))

@@ -148,13 +148,6 @@ pub(crate) fn read_logs(database: &Path) -> io::Result<WalInspection> {
     })
 }
 
-/// Computes the checksum over the type and payload of a RocksDB write-ahead log record. The fuzzer
-/// uses it to build valid logs.
-#[must_use]
-pub(crate) fn log_checksum(covered: &[u8]) -> u32 {
-    atoll_storage::wal_tail::masked_checksum(covered)
-}
-
 /// Reads the marker that records a torn write at the end of a data directory's write-ahead log.
 #[must_use]
 pub(crate) fn torn_tail_mark(dir: &Path) -> Option<TruncatedTail> {

@@ -370,7 +370,9 @@ fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
         covered.extend_from_slice(&7_u32.to_le_bytes());
     }
     covered.extend_from_slice(payload);
-    let mut record = entry_points::log_checksum(&covered).to_le_bytes().to_vec();
+    let mut record = atoll_storage::wal_tail::masked_checksum(&covered)
+        .to_le_bytes()
+        .to_vec();
     record.extend_from_slice(&u16::try_from(payload.len()).unwrap().to_le_bytes());
     record.extend_from_slice(&covered);
     record

@@ -22,6 +22,7 @@ use atoll_runtime::admission::Admission;
 use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
 use atoll_runtime::telemetry::NodeCounters;
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -30,6 +31,9 @@ use tokio::time::{Instant, timeout};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for each step of a change.
 const STEP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+/// Time for which a reseal retries unreachable regions. It follows a reload of every node, which
+/// closes the links between regions. Leaves time to respond within the default request timeout.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason that a KMS key cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -387,7 +391,14 @@ impl KmsKeys {
     /// # Errors
     /// Fails if a region is unreachable. The keys that this region has are still resealed.
     pub async fn reseal(&self, admission: &Admission) -> Result<usize, RequestError> {
-        let caught_up = self.catch_up_with_all_regions(admission).await;
+        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+        let mut retrier = RetryPolicy::ADMIN.start();
+        let caught_up = loop {
+            let attempt = self.catch_up_with_all_regions(admission).await;
+            if attempt.is_ok() || !retrier.pause_before(deadline).await {
+                break attempt;
+            }
+        };
         let count = Box::pin(self.reseal_local_keys(admission)).await?;
         inject_bug!(ResealOnlyLocalKeys, return Ok(count));
         let incomplete = |regions: &str| RequestError::Unavailable {

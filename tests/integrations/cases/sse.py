@@ -8,6 +8,7 @@ import os
 import re
 import secrets
 import shutil
+import threading
 import urllib.request
 from unittest import mock
 
@@ -246,7 +247,12 @@ def check_keys(sandbox, cluster):
     cluster.run("key", "init", "--add", "--dir", cluster.certificates)
     for node in nodes:
         cli(node, "config", "reload")
-    until("the keys are resealed", lambda: cli(first, "kms", "reseal"))
+    # A reload closes the node's links, and the reseal must wait until they are up again.
+    cli(third, "link", "pause", first.region)
+    resuming = threading.Timer(0.5, cli, (third, "link", "resume", first.region))
+    resuming.start()
+    cli(first, "kms", "reseal")
+    resuming.join()
     cluster.converge()
     auth_key.write_text(auth_key.read_text().splitlines()[-1] + "\n")
     for node in nodes:

@@ -1,6 +1,7 @@
 //! Evicts, readmits and decommissions a region with `atoll region`.
 
 use futures_util::future::join_all;
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::harness::{Cluster, Region, atoll, atoll_with_input, check, free_port, wait_until};
@@ -64,7 +65,8 @@ async fn region_is_evicted_readmitted_and_decommissioned() {
 
     eu.stop().await;
     std::fs::remove_dir_all(eu.data()).unwrap();
-    us.pause("eu-west").await;
+    // A paused link would not be enough, because the new node can still receive the region list.
+    us.signal(Signal::STOP);
     eu.start().await;
     let unconfirmed = run(eu, &["region", "list"]).stdout;
     assert!(!unconfirmed.contains("active"), "{unconfirmed}");
@@ -75,13 +77,13 @@ async fn region_is_evicted_readmitted_and_decommissioned() {
         assert_eq!(region["voter"], false);
     }
     // The role in regions.toml is no evidence that the region is already a primary.
-    let promoted = run(eu, &["region", "promote", "us-east"]);
+    let promoted = run(eu, &["region", "promote", "us-east", "--timeout", "500ms"]);
     assert!(
         promoted.stderr.contains("has not yet reached"),
         "{}",
         promoted.stderr
     );
-    us.resume("eu-west").await;
+    us.signal(Signal::CONT);
     wait_until("the region is active", async || {
         let listed = run(eu, &["region", "list"]).stdout;
         check(listed.contains("2 of 2 regions"), listed)

@@ -318,6 +318,10 @@ async fn responses_and_status_report_leaders() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
     let nodes = cluster.nodes_of("us-east");
     wait_until_writable(&nodes[0]).await;
+    // The first node to win its elections leads all partitions until it has handed some over.
+    for node in nodes {
+        wait_for_leader_count(node, 3).await;
+    }
     let mut leaders = std::collections::BTreeSet::new();
     for key in 0..64 {
         let path = format!("/v1/data/shop/registers/probe-{key}");
@@ -345,9 +349,6 @@ async fn responses_and_status_report_leaders() {
         leaders.len() > 1,
         "expected several leaders for 16 partitions, got {leaders:?}"
     );
-    for node in nodes {
-        wait_for_leader_count(node, 3).await;
-    }
     // A restarted node regains leadership of its preferred partitions.
     nodes[1].stop().await;
     wait_for_leader_count(&nodes[0], 2).await;

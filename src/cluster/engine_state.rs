@@ -261,6 +261,9 @@ impl EngineState {
             partitions: Arc::clone(&cluster.partitions),
         });
         let keys = Arc::clone(&authorizer);
+        let conditions = Arc::new(Conditions::default());
+        let policies = Arc::clone(&namespaces);
+        conditions.add_probe(move || policies.invalid_policy_condition());
         let checker = Arc::new(HealthChecker {
             identity,
             chunks: Arc::clone(&chunks),
@@ -272,7 +275,7 @@ impl EngineState {
             partitions: Arc::clone(&partitions),
             local_replica: Arc::clone(&local_replica),
             monitor: Arc::new(HealthMonitor::new(parts.health, started_at)),
-            conditions: Arc::default(),
+            conditions,
             durability: DurabilityCache::new(),
             scrub: Arc::default(),
             workers: parts.workers.clone(),

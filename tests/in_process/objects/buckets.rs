@@ -10,7 +10,7 @@ use atoll_core::format::namespace::{Setting, StoredHome, StoredSetting, StoredTa
 use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::namespaces::NamespaceChange;
-use atoll_core::model::objects::bucket::{Bucket, BucketChange, ObjectQuery};
+use atoll_core::model::objects::bucket::{Bucket, BucketChange, ObjectQuery, POLICY};
 use atoll_core::model::objects::object::{ObjectVersion, null_version};
 use atoll_core::model::request::{
     Action, Operation, Precondition, Query, Request, Transaction, WriteRequest,
@@ -91,6 +91,26 @@ async fn bucket_is_created_once_and_deleted_only_when_empty() {
     assert!(namespaces.buckets().is_empty());
     let missing = configure(executor, Some("us"), BucketChange::Delete).await;
     assert!(matches!(missing, Err(RequestError::NotFound(_))), "{missing:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn policy_that_cannot_be_parsed_degrades_the_region_until_it_is_removed() {
+    let node = TestCluster::single_node().start_isolated().await;
+    let executor = node.executor();
+    let create = BucketChange::Create(Bucket::default());
+    configure(executor, Some("us"), create).await.unwrap();
+    for (policy, health) in [(Some("{"), "degraded"), (None, "healthy")] {
+        let change = BucketChange::Change {
+            versioning: None,
+            documents: [(POLICY.to_owned(), policy.map(str::to_owned))].into(),
+        };
+        configure(executor, Some("us"), change).await.unwrap();
+        let response = node.api("GET /v1/cluster/status", &[], "").await;
+        let status = response.expect(200).json();
+        let is_reported = status.to_string().contains("Replace the policy of bucket");
+        assert_eq!(is_reported, policy.is_some(), "{status}");
+        assert_eq!(status["state"], health, "{status}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

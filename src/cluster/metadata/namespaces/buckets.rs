@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::objects::bucket::Bucket;
 use atoll_core::model::request::Transaction;
@@ -21,9 +22,31 @@ impl NamespaceCatalog {
         })
     }
 
-    /// Returns the bucket's policy, if any.
+    /// Returns the bucket's policy, if any. A policy that cannot be parsed denies all access,
+    /// because it might contain deny rules.
     pub fn policy(&self, bucket: &Namespace) -> Option<Policy> {
-        self.configured.read().get(bucket)?.policy.clone()
+        let configured = self.configured.read();
+        match configured.get(bucket)?.policy.as_ref()? {
+            Ok(policy) => Some(policy.clone()),
+            Err(_) => Some(Policy::deny_all()),
+        }
+    }
+
+    /// Returns a condition that names the first bucket whose policy cannot be parsed, if any.
+    pub(crate) fn invalid_policy_condition(&self) -> Option<Condition> {
+        let configured = self.configured.read();
+        let (bucket, _) = configured
+            .iter()
+            .find(|(_, entry)| matches!(entry.policy, Some(Err(_))))?;
+        Some(Condition {
+            subject: Subject::Access,
+            severity: Severity::Warning,
+            summary: "a bucket denies access because its policy cannot be parsed".to_owned(),
+            remedy: format!(
+                "Replace the policy of bucket {bucket} with PutBucketPolicy, using an admin's access \
+                 key. The node's log has the parse error."
+            ),
+        })
     }
 
     /// Resolves a bucket name across all tenants. If regions concurrently created several buckets

@@ -23,7 +23,7 @@ use atoll_core::model::objects::{ChunkOwner, bucket};
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::records::{MergeHandler, Version};
 use atoll_core::model::results::{BucketSummary, NamespaceSummary};
-use atoll_core::model::security::policy::Policy;
+use atoll_core::model::security::policy::{Policy, PolicyError};
 use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
@@ -114,8 +114,8 @@ struct CatalogEntry {
     /// Version of the home region setting, or `None` if it was never written.
     home_version: Option<Version>,
     configuration: NamespaceConfiguration,
-    /// The parsed bucket policy document.
-    policy: Option<Policy>,
+    /// The result of parsing the bucket's policy document, if it has one.
+    policy: Option<Result<Policy, PolicyError>>,
 }
 
 impl NamespaceCatalog {

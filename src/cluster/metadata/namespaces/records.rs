@@ -12,7 +12,7 @@ use atoll_core::model::objects::ChunkOwner;
 use atoll_core::model::objects::bucket::{self, Bucket};
 use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
-use atoll_core::model::security::policy::Policy;
+use atoll_core::model::security::policy::{Policy, PolicyError};
 use atoll_core::model::time::WallTime;
 
 use crate::metadata::namespaces::NamespaceCatalog;
@@ -130,15 +130,13 @@ impl Catalog for NamespaceCatalog {
     }
 }
 
-/// Parses a bucket's policy. A policy that cannot be parsed denies all access, because it might
-/// contain deny rules. This can happen if a newer Atoll version stored the policy.
-fn parse_bucket_policy(namespace: &Namespace, bucket: &Bucket) -> Option<Policy> {
+/// Parses a bucket's policy, if any. Parsing can fail if another version of Atoll stored the policy.
+fn parse_bucket_policy(namespace: &Namespace, bucket: &Bucket) -> Option<Result<Policy, PolicyError>> {
     let text = bucket.documents.get(bucket::POLICY)?;
     let policy = Policy::for_bucket(text, namespace);
-    Some(policy.unwrap_or_else(|error| {
+    Some(policy.inspect_err(|error| {
         tracing::error!(%namespace, %error, "failed to parse bucket policy: all access to the bucket is denied until the policy \
              is replaced");
-        Policy::deny_all()
     }))
 }
 

@@ -420,7 +420,8 @@ async fn deleted_target_gets_a_new_backup_only_on_request() {
         .api("POST /v1/cluster/backups/main/claim?force=true", &[], "")
         .await;
     claim.problem_containing(409, "conflict", "atoll consumer delete backup/main");
-    assert!(!target.path().exists());
+    // A round that was in flight during the deletion can leave other files (decision 0171).
+    assert!(!target.path().join("manifest").exists());
     node.write("DELETE /v1/cluster/consumers/backup%2Fmain", "").await;
     run(node, "create").await;
     run(node, "verify").await;

@@ -46,4 +46,10 @@ impl ConnectionArgs {
     pub(crate) fn client(&self) -> Result<Client, ClientError> {
         Client::new(self.nodes().swap_remove(0), &self.options)
     }
+
+    /// Raises the server-side timeout to at least `minimum_ms`, for a command that can take longer
+    /// than the default.
+    pub(crate) fn raise_timeout(&mut self, minimum_ms: u64) {
+        self.options.timeout_ms = self.options.timeout_ms.max(minimum_ms);
+    }
 }

@@ -20,6 +20,10 @@ pub(crate) const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 /// times out.
 pub(crate) const SURVEY_NODE_TIMEOUT_MS: u64 = 2_500;
 
+/// Minimum server-side timeout of `upgrade finalize` and `kms reseal`, which follow restarts and
+/// reloads. The node waits for its links during at most half of this time.
+pub(crate) const AFTER_RESTART_TIMEOUT_MS: u64 = 15_000;
+
 /// Timeout for `health`. Probes are served from memory and run every few seconds, so they should
 /// fail fast.
 pub(crate) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::broadcast;
+use atoll_cluster::rpc::{RECONNECT_TIMEOUT, broadcast};
 use atoll_cluster::state::{GroupTable, PeerRegions};
 use atoll_core::format::manifest;
 use atoll_core::model::ids::{NodeId, PartitionId};
@@ -37,8 +37,6 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a peer to reload its configuration and reconnect.
 const RELOAD_MS: u64 = 3000;
-/// Time for this node to connect to a peer that is already sending rows. Exceeds the dial backoff.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Repeats the search for a chunk while links are incomplete. A row can arrive through a third region
 /// before that region has the row's chunks, or from a peer that this node has not reconnected to.

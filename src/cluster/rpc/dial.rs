@@ -17,7 +17,7 @@ use atoll_core::model::time::Backoff;
 use atoll_runtime::env::{Clock, Connection, DialTarget, Entropy, Stream, error_chain};
 use atoll_runtime::supervision::{Activity, Failure};
 use futures_util::future::join;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::rpc::boot_ids::BootIds;
 use crate::rpc::connection::PeerConnection;
@@ -36,6 +36,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Backoff within a region, where one handshake per second is cheap.
 const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, Duration::from_secs(1));
 const CROSS_REGION_BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, Duration::from_secs(5));
+/// Time within which a node reconnects to a reachable peer: the longest backoff and a handshake.
+pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(7);
 /// Minimum time that a dial attempt runs before it can be aborted and retried because the peer has
 /// restarted. Prevents nodes that start together from aborting each other's attempts.
 const DIAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
@@ -46,6 +48,15 @@ const CROSS_REGION_DIAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 const REMOTE_PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks of whether a link paused by the local region has been resumed.
 const LOCAL_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the time until which a request waits for peers to reconnect. At least half of the time
+/// before the request's `deadline` remains for its work.
+#[must_use]
+pub fn reconnect_deadline(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    let remaining = deadline.saturating_duration_since(now);
+    now + RECONNECT_TIMEOUT.min(remaining / 2)
+}
 
 /// Dials one node.
 pub(super) struct Dialer {

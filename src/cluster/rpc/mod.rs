@@ -63,6 +63,7 @@ use crate::rpc::dial::Dialer;
 use crate::rpc::serve::Listener;
 use crate::rpc::tunnel::Tunnels;
 
+pub use dial::{RECONNECT_TIMEOUT, reconnect_deadline};
 pub use error::{CallError, HANDSHAKE_TIMEOUT};
 pub use error::{ConnectionError, HandlerError};
 pub use fan_out::{Broadcast, broadcast};

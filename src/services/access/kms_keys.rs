@@ -8,6 +8,7 @@ use atoll_cluster::health::Conditions;
 use atoll_cluster::metadata::AccessCatalog;
 use atoll_cluster::metadata::kms_keys::{self, StoredKey};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::reconnect_deadline;
 use atoll_cluster::tables::kms_record;
 use atoll_coordinator::namespaces::{BEST_EFFORT_TIMEOUT, Confirmations, SettingsStore, store_settings};
 use atoll_coordinator::request::Executor;
@@ -31,9 +32,6 @@ use tokio::time::{Instant, timeout};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for each step of a change.
 const STEP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
-/// Time for which a reseal retries unreachable regions. It follows a reload of every node, which
-/// closes the links between regions. Leaves time to respond within the default request timeout.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason that a KMS key cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -390,12 +388,13 @@ impl KmsKeys {
     ///
     /// # Errors
     /// Fails if a region is unreachable. The keys that this region has are still resealed.
-    pub async fn reseal(&self, admission: &Admission) -> Result<usize, RequestError> {
-        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+    pub async fn reseal(&self, deadline: Instant, admission: &Admission) -> Result<usize, RequestError> {
+        // A reseal follows a reload of every node, which closes the links between regions.
+        let reconnected_by = reconnect_deadline(deadline);
         let mut retrier = RetryPolicy::ADMIN.start();
         let caught_up = loop {
             let attempt = self.catch_up_with_all_regions(admission).await;
-            if attempt.is_ok() || !retrier.pause_before(deadline).await {
+            if attempt.is_ok() || !retrier.pause_before(reconnected_by).await {
                 break attempt;
             }
         };

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::{broadcast, levels};
+use atoll_cluster::rpc::{broadcast, levels, reconnect_deadline};
 use atoll_cluster::state::{FeatureLevels, LevelError, NodeIdentity, PeerRegions, RegionTable, Release};
 use atoll_coordinator::cluster::RegionListManager;
 use atoll_core::inject_bug;
@@ -25,9 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum wait for one node's report. Allows for a round trip and a slow fsync.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum time that a finalization waits for a restarted node to connect before it is rejected.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between surveys during that time.
+/// Interval between surveys while a finalization waits for a restarted node to connect.
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between attempts while requests wait for a new node's level.
@@ -175,12 +173,10 @@ impl Upgrades {
     /// Repeats the survey while a node may still be connecting. A restarted node passes its readiness
     /// probe before all of its links are up, especially the links through a hub.
     async fn survey_after_restarts(&self, deadline: Instant) -> UpgradeSurvey {
-        let started = Instant::now();
-        // The finalization needs the rest of the time.
-        let wait_max = RECONNECT_TIMEOUT.min(deadline.saturating_duration_since(started) / 2);
+        let reconnected_by = reconnect_deadline(deadline);
         loop {
             let survey = self.survey().await;
-            if !survey.is_blocked_by_unresponsive_node() || started.elapsed() >= wait_max {
+            if !survey.is_blocked_by_unresponsive_node() || Instant::now() >= reconnected_by {
                 return survey;
             }
             sleep(RECONNECT_POLL_INTERVAL).await;

@@ -32,8 +32,9 @@ const PROBE_SUBJECT: &str = "quorum";
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a node that has stopped responding is assumed to be reloading.
 const RELOAD_TIME: Duration = Duration::from_secs(8);
-/// Maximum time for which clients wait for the links after a reload.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time for which clients wait for the links after a reload. Shorter than a
+/// reconnection can take, because most of their requests need no other node.
+const CLIENT_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// A node's progress in applying the shared state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +111,7 @@ impl SharedConfig {
     /// Waits briefly for the nodes that were reachable before a reload. Requests that were queued
     /// during the reload may need those nodes.
     pub async fn wait_for_reconnects(&self) {
-        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+        let deadline = Instant::now() + CLIENT_DELAY_MAX;
         let is_incomplete = || {
             let nodes = self.membership.other_nodes();
             nodes.iter().any(|(id, connection)| {

@@ -249,7 +249,7 @@ def check_keys(sandbox, cluster):
         cli(node, "config", "reload")
     # A reload closes the node's links, and the reseal must wait until they are up again.
     cli(third, "link", "pause", first.region)
-    resuming = threading.Timer(0.5, cli, (third, "link", "resume", first.region))
+    resuming = threading.Timer(3.5, cli, (third, "link", "resume", first.region))
     resuming.start()
     cli(first, "kms", "reseal")
     resuming.join()

@@ -12,6 +12,7 @@ use crate::problem::HttpResult;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::keys::tenant;
+use crate::v1::cluster::regions;
 use crate::{path, responses};
 
 const TENANT: &[Parameter] = &[Parameter::Text(
@@ -79,7 +80,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/cluster/kms/reseal",
         "Encrypts the KMS keys of all tenants with the newest version of `auth.key`.",
-        Handler::Operators("kms.reseal", |api, _| Box::pin(reseal(api))),
+        Handler::Operators("kms.reseal", |api, http| Box::pin(reseal(api, http))),
         Reveals::Nothing,
         EngineChoice::ClusterWide,
     )
@@ -147,7 +148,9 @@ async fn destroy(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     Ok(responses::no_content())
 }
 
-async fn reseal(api: &ClusterApi) -> HttpResult {
-    let resealed = api.kms_keys.reseal(&api.admitter.admit_unlimited()?).await?;
+async fn reseal(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let deadline = regions::deadline(api, http)?;
+    let admission = api.admitter.admit_unlimited()?;
+    let resealed = api.kms_keys.reseal(deadline, &admission).await?;
     Ok(responses::json(&KmsResealed { resealed }))
 }

@@ -110,8 +110,7 @@ pub(crate) async fn run(
             transit,
             partitions,
         } => {
-            let timeout_ms = &mut context.connection.options.timeout_ms;
-            *timeout_ms = CREATE_TIMEOUT_MS.max(*timeout_ms);
+            context.connection.raise_timeout(CREATE_TIMEOUT_MS);
             let definition = PlacementDefinition {
                 regions: regions.iter().map(ToString::to_string).collect(),
                 transit,

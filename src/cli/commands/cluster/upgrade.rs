@@ -5,6 +5,7 @@ use clap::Subcommand;
 
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
+use crate::limits::AFTER_RESTART_TIMEOUT_MS;
 use crate::text;
 
 /// Subcommands of `upgrade`.
@@ -21,6 +22,9 @@ pub(crate) enum UpgradeCommand {
 
 /// Runs `upgrade`.
 pub(crate) async fn run(command: UpgradeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+    if matches!(command, UpgradeCommand::Finalize) {
+        context.connection.raise_timeout(AFTER_RESTART_TIMEOUT_MS);
+    }
     let client = context.connection.client()?;
     let (raw, upgrade) = match command {
         UpgradeCommand::Status => client.upgrade().await?,

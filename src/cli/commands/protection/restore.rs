@@ -183,7 +183,7 @@ async fn create_placement(
     regions: &str,
     mut connection: ConnectionArgs,
 ) -> Result<(), CliError> {
-    connection.options.timeout_ms = connection.options.timeout_ms.max(placement::CREATE_TIMEOUT_MS);
+    connection.raise_timeout(placement::CREATE_TIMEOUT_MS);
     let client = connection.client()?;
     let definition = PlacementDefinition {
         regions: regions.split(',').map(str::to_owned).collect(),

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use crate::args::confirm;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
+use crate::limits::AFTER_RESTART_TIMEOUT_MS;
 use crate::text;
 
 /// Arguments of `kms`.
@@ -59,6 +60,9 @@ enum KmsCommand {
 pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     if let KmsCommand::Delete { name, yes: false } = &args.command {
         confirm(&format!("destroying KMS key {name}"), name.as_str())?;
+    }
+    if matches!(args.command, KmsCommand::Reseal) {
+        context.connection.raise_timeout(AFTER_RESTART_TIMEOUT_MS);
     }
     let client = context.connection.client()?;
     let tenant = args.tenant.as_ref().map(Tenant::as_str);

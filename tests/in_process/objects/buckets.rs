@@ -8,6 +8,7 @@ use atoll_coordinator::namespaces::store_settings;
 use atoll_coordinator::request::Executor;
 use atoll_core::format::namespace::{Setting, StoredHome, StoredSetting, StoredTakeover};
 use atoll_core::model::RequestError;
+use atoll_core::model::health::RegionState;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::objects::bucket::{Bucket, BucketChange, ObjectQuery, POLICY};
@@ -20,7 +21,7 @@ use atoll_core::model::security::Principal;
 use atoll_core::model::security::policy::{Permission, RequestContext};
 
 use crate::harness::s3_client::{assert_s3_error, send, texts};
-use crate::harness::{ClusterNode, DEADLINE, TestCluster};
+use crate::harness::{ClusterNode, DEADLINE, TestCluster, until};
 
 fn photos() -> Namespace {
     Namespace::bucket(None, "my.photos").unwrap()
@@ -99,17 +100,17 @@ async fn policy_that_cannot_be_parsed_degrades_the_region_until_it_is_removed() 
     let executor = node.executor();
     let create = BucketChange::Create(Bucket::default());
     configure(executor, Some("us"), create).await.unwrap();
-    for (policy, health) in [(Some("{"), "degraded"), (None, "healthy")] {
+    for (policy, state) in [(Some("{"), RegionState::Degraded), (None, RegionState::Healthy)] {
         let change = BucketChange::Change {
             versioning: None,
             documents: [(POLICY.to_owned(), policy.map(str::to_owned))].into(),
         };
         configure(executor, Some("us"), change).await.unwrap();
         let response = node.api("GET /v1/cluster/status", &[], "").await;
-        let status = response.expect(200).json();
-        let is_reported = status.to_string().contains("Replace the policy of bucket");
+        let status = response.expect(200).json().to_string();
+        let is_reported = status.contains("Replace the policy of bucket");
         assert_eq!(is_reported, policy.is_some(), "{status}");
-        assert_eq!(status["state"], health, "{status}");
+        until(async || node.handles().health_checker.check().state == state).await;
     }
 }
 

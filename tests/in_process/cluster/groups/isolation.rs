@@ -9,7 +9,7 @@ use atoll_core::model::partitions::{ResyncStep, SYSTEM_PARTITION};
 use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use atoll_runtime::env::link_conformance::within;
 use atoll_runtime::env::store::Family;
-use atoll_storage::partition::SnapshotSource;
+use atoll_storage::partition::{SnapshotSource, highest_log_id};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
@@ -36,6 +36,13 @@ fn is_replicated(cluster: &TestCluster, partition: PartitionId) -> bool {
         .nodes()
         .iter()
         .all(|node| node.partition_view(partition).vector == vector)
+}
+
+/// Returns whether every node has stored the last entry of [`GROUP`].
+fn have_equal_logs(cluster: &TestCluster) -> bool {
+    let last_entry = |node: &ClusterNode| highest_log_id(&*node.disk.store, GROUP).unwrap();
+    let first = last_entry(&cluster[0]);
+    cluster.nodes().iter().all(|node| last_entry(node) == first)
 }
 
 /// Asserts that every node serves writes and linearizable reads for the other partitions of
@@ -88,6 +95,9 @@ async fn slow_partition_does_not_stall_its_group() {
     // The backlog exceeds the log's entry limit.
     for round in 0..=30 {
         write(&cluster[leader], FAULTY, &round.to_string()).await;
+        // A follower that falls behind the short log needs a snapshot, which waits for every
+        // partition of the group.
+        until(async || have_equal_logs(&cluster)).await;
     }
     assert_neighbors_progress(&cluster).await;
     assert!(!is_replicated(&cluster, FAULTY));

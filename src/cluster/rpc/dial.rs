@@ -36,7 +36,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Backoff within a region, where one handshake per second is cheap.
 const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, Duration::from_secs(1));
 const CROSS_REGION_BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, Duration::from_secs(5));
-/// Time within which a node reconnects to a reachable peer: the longest backoff and a handshake.
+/// Time for a node to reconnect to a reachable peer: the longest backoff and a typical handshake.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(7);
 /// Minimum time that a dial attempt runs before it can be aborted and retried because the peer has
 /// restarted. Prevents nodes that start together from aborting each other's attempts.

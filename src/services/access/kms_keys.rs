@@ -8,7 +8,6 @@ use atoll_cluster::health::Conditions;
 use atoll_cluster::metadata::AccessCatalog;
 use atoll_cluster::metadata::kms_keys::{self, StoredKey};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::rpc::reconnect_deadline;
 use atoll_cluster::tables::kms_record;
 use atoll_coordinator::namespaces::{BEST_EFFORT_TIMEOUT, Confirmations, SettingsStore, store_settings};
 use atoll_coordinator::request::Executor;
@@ -384,13 +383,16 @@ impl KmsKeys {
     }
 
     /// Encrypts the keys of all tenants with the newest version of `auth.key`, and returns their
-    /// number. After a success, no region needs an earlier version.
+    /// number. After a success, no region needs an earlier version. Retries unreachable regions until
+    /// `reconnected_by`, because a reseal follows reloads, which close the links between regions.
     ///
     /// # Errors
     /// Fails if a region is unreachable. The keys that this region has are still resealed.
-    pub async fn reseal(&self, deadline: Instant, admission: &Admission) -> Result<usize, RequestError> {
-        // A reseal follows a reload of every node, which closes the links between regions.
-        let reconnected_by = reconnect_deadline(deadline);
+    pub async fn reseal(
+        &self,
+        reconnected_by: Instant,
+        admission: &Admission,
+    ) -> Result<usize, RequestError> {
         let mut retrier = RetryPolicy::ADMIN.start();
         let caught_up = loop {
             let attempt = self.catch_up_with_all_regions(admission).await;

@@ -50,7 +50,7 @@ async function upgradeCard() {
           "Finalize",
           "finalize",
           "The cluster starts to use new formats. Afterward, no node can be downgraded.",
-          () => post("cluster/upgrade/finalize"),
+          () => post("cluster/upgrade/finalize", { headers: { "Atoll-Timeout-Ms": "15000" } }),
         )
       : badge(state, "warn"),
     obstacle && notice("warn", prose(obstacle)),

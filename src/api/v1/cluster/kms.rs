@@ -2,6 +2,7 @@
 
 use atoll_client::admin::kms::{KmsKey, KmsKeyList, KmsKeyState, KmsResealed};
 use atoll_cluster::metadata::kms_keys::StoredKey;
+use atoll_cluster::rpc::reconnect_deadline;
 use atoll_core::model::ids::Tenant;
 use atoll_runtime::env::format_wall_time;
 
@@ -151,6 +152,9 @@ async fn destroy(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 async fn reseal(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let deadline = regions::deadline(api, http)?;
     let admission = api.admitter.admit_unlimited()?;
-    let resealed = api.kms_keys.reseal(deadline, &admission).await?;
+    let resealed = api
+        .kms_keys
+        .reseal(reconnect_deadline(deadline), &admission)
+        .await?;
     Ok(responses::json(&KmsResealed { resealed }))
 }

@@ -146,8 +146,8 @@ impl RegionAdmin {
         adding.await.map(drop)
     }
 
-    /// Makes a region a secondary, or a primary if `secondary` is `None`. A forced change does not
-    /// need a majority of regions.
+    /// Makes a region a secondary, or a primary if `secondary` is `None`. Unless the change is
+    /// forced, a majority of regions decides it, even if the region already has the role.
     pub async fn set_role(
         &self,
         region: RegionId,
@@ -161,7 +161,9 @@ impl RegionAdmin {
         }
         let transition = |list: &RegionList| list.set_role(region, secondary);
         transition(self.peers.list())?;
-        if self.peers.list().secondary(&region) == secondary {
+        // The local list may lack a role change, so it proves nothing about the current role. A forced
+        // request must rely on it anyway, because a second list with the same epoch splits the cluster.
+        if is_forced && self.peers.list().secondary(&region) == secondary {
             return Ok(());
         }
         let changed = if is_forced {

@@ -209,3 +209,27 @@ async fn majority_repairs_the_split_after_a_forced_promotion() {
     a.wait_for_value("/v1/data/shop/registers/split", "kept").await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_missed_a_demotion_does_not_confirm_a_promotion() {
+    const PROMOTE: &str = "POST /v1/cluster/regions/b/promote";
+    let builder = TestCluster::builder().region("a", 1).region("b", 1);
+    let cluster = builder.region("c", 1).start().await;
+    let a = &cluster[0];
+    let b = &cluster[1];
+    let c = &cluster[2];
+    c.write(PROMOTE, "").await;
+    c.set_partitioned("a", true).await;
+    c.set_partitioned("b", true).await;
+    a.write("POST /v1/cluster/regions/b/demote", "").await;
+    until(async || b.handles().peers.forwards_writes()).await;
+
+    let rejected = c.request(PROMOTE, &[("atoll-timeout-ms", "1000")], "").await;
+    rejected.problem_containing(503, "unavailable", "needs a majority of regions");
+
+    c.set_partitioned("a", false).await;
+    c.set_partitioned("b", false).await;
+    c.write(PROMOTE, "").await;
+    until(async || !b.handles().peers.forwards_writes()).await;
+    cluster.stop().await;
+}

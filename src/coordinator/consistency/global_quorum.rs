@@ -45,23 +45,25 @@ impl GlobalQuorum {
     /// Returns whether a write at `level` must reach a majority of regions before it is
     /// acknowledged.
     ///
-    /// This applies to `global_quorum` writes. It also applies to conditional object writes in a
-    /// bucket that defaults to `global_quorum`, even though those writes run at `strong`, and
-    /// to lock changes and removals in a bucket with Object Lock.
+    /// This applies to `global_quorum` writes, and to lock changes and removals in a bucket with
+    /// Object Lock. In a namespace that defaults to `global_quorum`, it also applies to `strong`
+    /// record writes and to conditional object writes, which always run at `strong`.
     pub fn needs_majority(&self, request: &Request, level: Option<Consistency>) -> bool {
         let Action::Write(transaction) = &request.action else {
             return false;
         };
-        let keeps_bucket_level = || {
-            let namespaces = &self.namespaces;
-            transaction.is_for_objects()
-                && transaction.is_conditional()
-                && namespaces.read(&request.namespace, |config| {
-                    config.default_consistency == Consistency::GlobalQuorum.name()
-                })
+        let inherits_durability = if transaction.is_for_objects() {
+            transaction.is_conditional()
+        } else {
+            level == Some(Consistency::Strong)
+        };
+        let defaults_to_majority = || {
+            self.namespaces.read(&request.namespace, |config| {
+                config.default_consistency == Consistency::GlobalQuorum.name()
+            })
         };
         level == Some(Consistency::GlobalQuorum)
-            || keeps_bucket_level()
+            || (inherits_durability && defaults_to_majority())
             || self.namespaces.is_lock_decision(request)
     }
 

@@ -208,6 +208,34 @@ async fn a_conditional_write_to_a_global_quorum_bucket_needs_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_strong_lock_in_a_global_quorum_namespace_survives_the_loss_of_its_home() {
+    const TAKE_LOCK: &str = "PUT /v1/data/locks/registers/leader";
+    let regions = TestCluster::builder().region("eu", 1).region("us", 1);
+    let mut cluster = regions
+        .tables("[replication]\nbatch_delay_ms = 150")
+        .start()
+        .await;
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
+    let settings = r#"{"home_region": "us", "default_consistency": "global_quorum"}"#;
+    us.api("PUT /v1/data/locks", &[], settings).await.expect(200);
+    let headers = [STRONG[0], IF_ABSENT[0], ("atoll-timeout-ms", "1000")];
+
+    us.set_partitioned("eu", true).await;
+    us.request(TAKE_LOCK, &headers, "isolated").await.expect(504);
+    us.set_partitioned("eu", false).await;
+    us.api(TAKE_LOCK, &headers[..2], "first").await.expect(204);
+    let replicated = eu.get("local_quorum", "/v1/data/locks/registers/leader").await;
+    assert_eq!(replicated.body, "first");
+
+    cluster.stop_node("us-1").await;
+    let eu = cluster.node("eu-1");
+    eu.write("POST /v1/cluster/regions/us/evict?force=true", "").await;
+    eu.api(TAKE_LOCK, &headers, "second").await.expect(412);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn protective_settings_are_not_acknowledged_while_a_region_is_partitioned() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
     let eu = cluster.nodes_of("eu");

@@ -14,22 +14,24 @@ use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;
 use parking_lot::Mutex;
+use serde_json::json;
 
 use crate::campaigns::rollback::{CLIENT_TIMEOUT, Clients, run_for, stored_keys, write_registers};
 use crate::faults::chaos::Chaos;
 use crate::rng::Rng;
 use crate::runner::params::{Faults, RunParams};
-use crate::runner::run::call;
+use crate::runner::run::{call, configure_in};
 use crate::workload::HOME_NAMESPACE;
 use crate::world::site::Site;
 use crate::world::{CallResult, Gateway, World};
 
 /// Situations that a campaign of [`SEEDS_THAT_REACH_ALL`] seeds must reach.
-pub const REQUIRED: [&str; 3] = [DECOMMISSIONED, EVICTED, ABANDONED];
+pub const REQUIRED: [&str; 4] = [DECOMMISSIONED, EVICTED, ABANDONED, DURABLE_LOCK];
 pub const SEEDS_THAT_REACH_ALL: u64 = 12;
 const DECOMMISSIONED: &str = "region decommissioned";
 const EVICTED: &str = "region evicted";
 const ABANDONED: &str = "acknowledged write abandoned by an eviction";
+const DURABLE_LOCK: &str = "lock granted in a global_quorum namespace";
 
 const WRITERS: u64 = 3;
 /// Interval between the operator's attempts.
@@ -70,6 +72,17 @@ pub fn params(seed: u64) -> RunParams {
 
 /// The regions whose clients were granted each lock.
 type Winners = BTreeMap<u64, Vec<RegionId>>;
+
+/// Makes the namespace of the locks default to `global_quorum`, so that no eviction may lose a lock.
+fn make_locks_durable(world: &mut World) {
+    let settings = json!({"default_consistency": "global_quorum"});
+    let home = world.regions()[0];
+    configure_in(world, home, || {
+        Request::put(format!("/v1/data/{HOME_NAMESPACE}"))
+            .body(Body::from(settings.to_string()))
+            .expect("the namespace needs no escaping")
+    });
+}
 
 fn lock_request(name: &str) -> Request<Body> {
     Request::put(format!("/v1/data/{HOME_NAMESPACE}/registers/lock-{name}"))
@@ -115,6 +128,10 @@ impl Departure {
         let regions = world.regions();
         let clients = Arc::<Mutex<Clients>>::default();
         let winners = Arc::<Mutex<Winners>>::default();
+        let has_durable_locks = params.seed % 4 == 3;
+        if has_durable_locks {
+            make_locks_durable(world);
+        }
         for id in 0..WRITERS {
             let gateway = world.gateway();
             let rng = Rng::new(params.seed, &format!("writer {id}"));
@@ -154,7 +171,8 @@ impl Departure {
             chaos.recover_nodes(world);
             run_for(world, INTERVAL);
         }
-        self.check_outcome(world, &clients.lock(), &winners.lock());
+        self.check_writes(world, &clients.lock());
+        self.check_locks(world, &winners.lock(), has_durable_locks);
         for region in &regions[1..] {
             let result = call(world, *region, lock_request(region.as_str()));
             if !is_granted(&result) {
@@ -225,7 +243,7 @@ impl Departure {
 
     /// Checks that only an eviction lost writes, and only writes that the departing region
     /// acknowledged without a global quorum.
-    fn check_outcome(self, world: &World, clients: &Clients, winners: &Winners) {
+    fn check_writes(self, world: &World, clients: &Clients) {
         let recorder = world.recorder();
         let regions = world.regions();
         for region in &regions[1..] {
@@ -238,8 +256,17 @@ impl Departure {
                 }
             }
         }
-        // An evicted home can grant a lock that its successor grants again.
-        let grants_max = if self == Self::Eviction { 2 } else { 1 };
+    }
+
+    /// Checks that each lock was granted once. Unless the locks are durable, an evicted home can
+    /// grant a lock that its successor grants again.
+    fn check_locks(self, world: &World, winners: &Winners, are_durable: bool) {
+        let recorder = world.recorder();
+        if are_durable && !winners.is_empty() {
+            recorder.reached(DURABLE_LOCK);
+        }
+        let can_lose_locks = self == Self::Eviction && !are_durable;
+        let grants_max = if can_lose_locks { 2 } else { 1 };
         for (lock, winners) in winners.iter().filter(|(_, winners)| winners.len() > grants_max) {
             recorder.report_violation(
                 "linearizability",

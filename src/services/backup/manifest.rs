@@ -5,6 +5,7 @@
 //! page have a copy, which is used if the original is missing or corrupt.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -126,6 +127,29 @@ async fn read_either<T: DeserializeOwned>(target: &Target, path: &str) -> Result
         read => return read,
     };
     read_copy(target, path).await?.ok_or(error)
+}
+
+/// Returns the first and last whole millisecond up to `newest` whose cut is in `cuts`, or `None` if
+/// the range lies between two milliseconds.
+fn restorable_times(
+    state: &BackupState,
+    cuts: RangeInclusive<Hlc>,
+    newest: WallTime,
+) -> Option<(WallTime, WallTime)> {
+    let truncate = |time: WallTime| WallTime::from_millis(time.as_millis());
+    let last = *cuts.end();
+    let superseded_at = state.time_of(last.plus(1));
+    let through = if superseded_at < last.wall() {
+        truncate(superseded_at.minus(Duration::from_millis(1)))
+    } else {
+        truncate(last.wall().min(newest))
+    };
+    let from = truncate(state.time_of(*cuts.start()).plus(RANGE_START_MARGIN));
+    if from <= through {
+        return Some((from, through));
+    }
+    cuts.contains(&state.cut_at(through))
+        .then_some((through, through))
 }
 
 impl Manifest {
@@ -251,15 +275,12 @@ impl Manifest {
     /// Returns the restorable ranges in RFC 3339, rounded inward so that both ends are restorable.
     pub fn ranges(&self) -> impl Iterator<Item = (String, String)> {
         let newest = self.newest_time().unwrap_or_default();
-        self.intact_ranges().into_iter().map(move |(from, through)| {
-            let superseded_at = self.state.time_of(through.plus(1));
-            let through = if superseded_at < through.wall() {
-                superseded_at.minus(Duration::from_millis(1))
-            } else {
-                through.wall().min(newest)
-            };
-            let from = self.state.time_of(from).plus(RANGE_START_MARGIN);
-            (format_wall_time(from.min(through)), format_wall_time(through))
+        self.intact_ranges().into_iter().filter_map(move |(first, last)| {
+            // A restore without a time selects the newest range, however short that range is.
+            let is_newest = Some(last) == self.header.timeline.newest();
+            let default_point = is_newest.then_some((newest, newest));
+            let (from, through) = restorable_times(&self.state, first..=last, newest).or(default_point)?;
+            Some((format_wall_time(from), format_wall_time(through)))
         })
     }
 
@@ -591,4 +612,40 @@ async fn is_sealed(target: &Target, name: &str) -> Result<bool, BackupError> {
         }
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::model::services::Checkpoint;
+
+    use super::*;
+
+    const NEWEST: WallTime = WallTime::from_millis(9000);
+
+    fn cuts(first_micros: u64, last_micros: u64) -> RangeInclusive<Hlc> {
+        let cut = |micros| Hlc::from_wall(WallTime::from_micros(micros));
+        cut(first_micros)..=cut(last_micros)
+    }
+
+    #[test]
+    fn range_between_two_milliseconds_is_not_listed() {
+        let state = BackupState::default();
+        let point = WallTime::from_millis(5730);
+        assert_eq!(restorable_times(&state, cuts(5_729_200, 5_729_800), NEWEST), None);
+        assert_eq!(
+            restorable_times(&state, cuts(5_729_200, 5_730_800), NEWEST),
+            Some((point, point))
+        );
+    }
+
+    #[test]
+    fn range_that_one_round_selects_is_listed_at_the_time_of_that_round() {
+        let mut state = BackupState::default();
+        let ahead = cuts(60_000_200, 60_000_800);
+        state.add_checkpoint(Checkpoint {
+            time: NEWEST,
+            latest: *ahead.end(),
+        });
+        assert_eq!(restorable_times(&state, ahead, NEWEST), Some((NEWEST, NEWEST)));
+    }
 }

@@ -89,7 +89,7 @@ pub(super) fn map_update(input: &[u8]) -> Verdict {
 }
 
 /// Sends a request in HTTP/1 syntax, without the version. Checks that the response is never a 500
-/// and that errors are problem details.
+/// and that errors have the format of the requested API.
 pub(super) fn request(input: &[u8]) -> Verdict {
     let Some(request) = parse_request(input) else {
         return Verdict::Rejected;
@@ -100,6 +100,7 @@ pub(super) fn request(input: &[u8]) -> Verdict {
         _ => Server::start(),
     };
     server.requests += 1;
+    let is_s3 = request.uri().path().starts_with("/v1/s3/");
     let (parts, body) = server.runtime.block_on(send(&server.node, request));
     assert_ne!(
         parts.status,
@@ -107,15 +108,8 @@ pub(super) fn request(input: &[u8]) -> Verdict {
         "{}",
         body.escape_ascii()
     );
-    let is_problem = parts
-        .headers
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|value| value == "application/problem+json");
     if (parts.status.is_client_error() || parts.status.is_server_error()) && !body.is_empty() {
-        assert!(is_problem, "{}", parts.status);
-        let problem: serde_json::Value =
-            serde_json::from_slice(&body).expect("problem details are valid JSON");
-        assert_eq!(problem["status"], parts.status.as_u16());
+        check_error(&parts, &body, is_s3);
     }
     // Peers must accept every commit that a client can produce.
     let log = LogKey::partition_range(PartitionId(0));
@@ -134,6 +128,24 @@ pub(super) fn request(input: &[u8]) -> Verdict {
         SERVER.set(Some(ManuallyDrop::new(server)));
     }
     Verdict::accepted_if(parts.status.is_success() || parts.status.is_redirection())
+}
+
+/// Checks that an error has problem details, or is an S3 error document for a request to `/v1/s3`.
+/// Such a request also receives problem details if it is rejected before it reaches the S3 API.
+fn check_error(parts: &Parts, body: &[u8], is_s3: bool) {
+    let content_type = parts.headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    if is_s3 && content_type == Some(b"application/xml") {
+        let document = std::str::from_utf8(body).expect("S3 errors are UTF-8");
+        assert!(document.contains("<Error><Code>"), "{document}");
+        return;
+    }
+    assert!(
+        content_type == Some(b"application/problem+json"),
+        "{}",
+        parts.status
+    );
+    let problem: serde_json::Value = serde_json::from_slice(body).expect("problem details are valid JSON");
+    assert_eq!(problem["status"], parts.status.as_u16());
 }
 
 /// Upper bound on the memory used by a node and its OpenAPI document.

@@ -143,6 +143,16 @@ async fn upload_handed_to_home_region_cannot_complete_elsewhere() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_completion_waits_for_chunk_quorum() {
+    assert_repeated_completion_waits(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_conditional_completion_keeps_the_durability_of_its_bucket() {
+    assert_repeated_completion_waits(&[("if-none-match", "*"), ("atoll-consistency", "strong")]).await;
+}
+
+/// Repeats a completion with `headers` in a `global_quorum` bucket, while one region lacks the data.
+async fn assert_repeated_completion_waits(headers: Headers<'_>) {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
     let eu = cluster.nodes_of("eu");
     let us = cluster.node("us-1");
@@ -163,7 +173,7 @@ async fn repeated_completion_waits_for_chunk_quorum() {
         |site: &ClusterNode| site.handles().namespaces.get(&photos()).default_consistency == quorum;
     until(async || eu.iter().all(has_config)).await;
     let completing = async {
-        complete(&eu[0], &upload, &[], &[&etag]).await.expect(200);
+        complete(&eu[0], &upload, headers, &[&etag]).await.expect(200);
         assert!(us.has_chunks(&version).await, "two regions are a majority");
     };
     let freeing_space = async {

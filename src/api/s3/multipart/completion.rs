@@ -518,7 +518,8 @@ async fn replay_completion(
         vec![row(&input.upload_id, HEAD_ROW)?],
     )
     .await?;
-    let confirming = objects.confirm_replication(&bucket.name, key, &current.version, call.level(), timeout);
+    let level = call.durability_level();
+    let confirming = objects.confirm_replication(&bucket.name, key, &current.version, level, timeout);
     Box::pin(confirming).await?;
     let object = (key.as_str(), current.version.size, &current.tags[..]);
     let expiration = lifecycle::expiration_header(bucket, object, current.written.hlc.wall());

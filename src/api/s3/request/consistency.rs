@@ -20,6 +20,7 @@ use s3s::S3ErrorCode;
 use s3s::dto::{Tag, Tagging};
 
 use crate::headers::ATOLL_CONSISTENCY;
+use crate::s3::objects::conditions::RequestPreconditions;
 use crate::s3::protocol::errors::{S3Error, error, invalid_argument};
 use crate::s3::protocol::xml::to_xml;
 use crate::s3::request::call::{Call, OpenBucket};
@@ -154,6 +155,13 @@ impl Call {
     /// Returns the level that the client requested. An invalid level has already been rejected.
     pub(in crate::s3) fn level(&self) -> Option<Consistency> {
         requested_level(&self.head.headers).ok().flatten()
+    }
+
+    /// Returns the level that determines a write's durability, or `None` for the bucket's default.
+    /// A conditional write always takes its durability from the bucket.
+    pub(in crate::s3) fn durability_level(&self) -> Option<Consistency> {
+        let preconditions = RequestPreconditions::for_target(self, &self.head.headers);
+        self.level().filter(|_| preconditions.is_empty())
     }
 
     /// Returns the level at which to execute `request`, or `None` for the bucket's default.

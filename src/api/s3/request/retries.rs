@@ -201,7 +201,7 @@ impl Call {
         written: &Written,
     ) -> S3Result<()> {
         let default = || Consistency::parse(&self.api.namespaces.get(bucket).default_consistency);
-        let level = self.level().or_else(default);
+        let level = self.durability_level().or_else(default);
         if level != Some(Consistency::GlobalQuorum) {
             return Ok(());
         }

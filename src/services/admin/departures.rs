@@ -85,7 +85,8 @@ impl Departures {
         successor: Option<RegionId>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        if self.peers.list().state(&region) == Some(MemberState::Leaving) {
+        let is_leaving = |list: &RegionList| list.state(&region) == Some(MemberState::Leaving);
+        if self.has_started(is_leaving, deadline).await? {
             return Ok(());
         }
         let transition =
@@ -106,6 +107,20 @@ impl Departures {
             )));
         }
         self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Returns whether a procedure is already in progress. This node may have missed its
+    /// cancellation, so a majority of regions must confirm a positive result.
+    async fn has_started(
+        &self,
+        is_in_progress: impl Fn(&RegionList) -> bool + Send + Sync,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        if !is_in_progress(self.peers.list()) {
+            return Ok(false);
+        }
+        let latest = Box::pin(self.membership.latest_list(deadline)).await?;
+        Ok(is_in_progress(&latest))
     }
 
     /// Rejects the removal of a region's last hub.
@@ -256,8 +271,11 @@ impl Departures {
         nodes: Option<Vec<NodeAddress>>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let entry = self.peers.list().entry(&region);
-        if entry.is_some_and(|entry| entry.state == MemberState::Joining && entry.final_changes.is_some()) {
+        let is_rejoining = |list: &RegionList| {
+            let entry = list.entry(&region);
+            entry.is_some_and(|entry| entry.state == MemberState::Joining && entry.final_changes.is_some())
+        };
+        if self.has_started(is_rejoining, deadline).await? {
             return Ok(());
         }
         let transition = |list: &RegionList| {

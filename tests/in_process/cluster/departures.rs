@@ -304,6 +304,26 @@ async fn canceled_decommission_returns_region_to_service() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_missed_a_cancellation_does_not_confirm_a_decommission() {
+    let cluster = start(1, 1).await;
+    let ap = cluster.node("ap-1");
+    let us = cluster.node("us-1");
+    let decommission = format!("POST {EU}/decommission");
+    set_partitioned(&cluster, "ap", "eu", true).await;
+    us.request_ok(&decommission, "").await;
+    wait_for_state(ap, "eu", "leaving").await;
+    ap.request_ok(&decommission, "").await;
+    set_partitioned(&cluster, "ap", "us", true).await;
+    us.request_ok(&format!("DELETE {EU}/decommission"), "").await;
+
+    let rejected = ap
+        .request(&decommission, &[("atoll-timeout-ms", "1000")], "")
+        .await;
+    rejected.problem_containing(503, "unavailable", "needs a majority of regions");
+    cluster.stop().await;
+}
+
 /// Builds the next commit of `replica`, which sets a flag.
 fn late_commit(node: &ClusterNode, replica: ReplicaId) -> (PartitionId, EncodedCommit) {
     let partition = node.partition_of("shop", "late");

@@ -273,6 +273,7 @@ impl Manifest {
     }
 
     /// Returns the restorable ranges in RFC 3339, rounded inward so that both ends are restorable.
+    /// Until a round extends it, the newest range can be too short for any time to select it.
     pub fn ranges(&self) -> impl Iterator<Item = (String, String)> {
         let newest = self.newest_time().unwrap_or_default();
         self.intact_ranges().into_iter().filter_map(move |(first, last)| {

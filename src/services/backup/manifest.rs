@@ -129,6 +129,11 @@ async fn read_either<T: DeserializeOwned>(target: &Target, path: &str) -> Result
     read_copy(target, path).await?.ok_or(error)
 }
 
+/// Rounds down to a whole millisecond, which is the precision of listed times.
+fn truncate(time: WallTime) -> WallTime {
+    WallTime::from_millis(time.as_millis())
+}
+
 /// Returns the first and last whole millisecond up to `newest` whose cut is in `cuts`, or `None` if
 /// the range lies between two milliseconds.
 fn restorable_times(
@@ -136,7 +141,6 @@ fn restorable_times(
     cuts: RangeInclusive<Hlc>,
     newest: WallTime,
 ) -> Option<(WallTime, WallTime)> {
-    let truncate = |time: WallTime| WallTime::from_millis(time.as_millis());
     let last = *cuts.end();
     let superseded_at = state.time_of(last.plus(1));
     let through = if superseded_at < last.wall() {
@@ -272,17 +276,33 @@ impl Manifest {
         last_round.is_some_and(|round| self.state.repeated_until(round.time).is_some())
     }
 
+    /// Returns the listed time and the last cut of the newest range, if that range contains no whole
+    /// millisecond. Such a range may be the only restore point, so it cannot be omitted.
+    fn short_newest_range(&self) -> Option<(WallTime, Hlc)> {
+        let newest = self.newest_time()?;
+        let (first, last) = self.intact_ranges().pop()?;
+        let is_newest = Some(last) == self.header.timeline.newest();
+        let is_short = restorable_times(&self.state, first..=last, newest).is_none();
+        (is_newest && is_short).then_some((truncate(newest), last))
+    }
+
+    /// Returns the highest timestamp that a restore to `time` includes.
+    pub(super) fn cut_at(&self, time: WallTime) -> Hlc {
+        match self.short_newest_range() {
+            Some((listed, cut)) if listed == time => cut,
+            _ => self.state.cut_at(time),
+        }
+    }
+
     /// Returns the restorable ranges in RFC 3339, rounded inward so that both ends are restorable.
-    /// Until a round extends it, the newest range can be too short for any time to select it.
     pub fn ranges(&self) -> impl Iterator<Item = (String, String)> {
         let newest = self.newest_time().unwrap_or_default();
-        self.intact_ranges().into_iter().filter_map(move |(first, last)| {
-            // A restore without a time selects the newest range, however short that range is.
-            let is_newest = Some(last) == self.header.timeline.newest();
-            let default_point = is_newest.then_some((newest, newest));
-            let (from, through) = restorable_times(&self.state, first..=last, newest).or(default_point)?;
-            Some((format_wall_time(from), format_wall_time(through)))
-        })
+        let short_range = self.short_newest_range().map(|(time, _)| (time, time));
+        self.intact_ranges()
+            .into_iter()
+            .filter_map(move |(first, last)| restorable_times(&self.state, first..=last, newest))
+            .chain(short_range)
+            .map(|(from, through)| (format_wall_time(from), format_wall_time(through)))
     }
 
     /// Returns the open problems of the backup. Each kind has a fixed position.
@@ -617,6 +637,7 @@ async fn is_sealed(target: &Target, name: &str) -> Result<bool, BackupError> {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::ids::Incarnation;
     use atoll_core::model::services::Checkpoint;
 
     use super::*;
@@ -637,6 +658,37 @@ mod tests {
             restorable_times(&state, cuts(5_729_200, 5_730_800), NEWEST),
             Some((point, point))
         );
+    }
+
+    #[test]
+    fn short_newest_range_is_restorable_at_its_listed_time() {
+        let range = cuts(5_729_200, 5_729_800);
+        let mut timeline = Timeline::default();
+        timeline.interrupt(*range.start());
+        timeline.resolve(*range.end());
+        let manifest = Manifest::new(Header {
+            cluster: "test".parse().unwrap(),
+            placement: None,
+            founder: ReplicaId {
+                region: "eu".parse().unwrap(),
+                incarnation: Incarnation::FIRST,
+            },
+            partitions: PartitionCount::new(1).unwrap(),
+            revision: BatchId {
+                created_at: NEWEST,
+                random: 0,
+            },
+            timeline,
+            cursor: Cursor::default(),
+            needs_snapshot: BTreeSet::new(),
+            missing_chunks: Vec::new(),
+            needs_sweep: false,
+        });
+        let listed = WallTime::from_millis(5729);
+        let expected = (format_wall_time(listed), format_wall_time(listed));
+        assert_eq!(manifest.ranges().collect::<Vec<_>>(), [expected]);
+        assert!(range.contains(&manifest.cut_at(listed)));
+        assert!(!range.contains(&manifest.cut_at(WallTime::from_millis(5728))));
     }
 
     #[test]

@@ -156,7 +156,7 @@ fn cut_for(manifest: &Manifest, point: RestorePoint) -> Option<(Hlc, WallTime)> 
         }
         (RestorePoint::Newest, _) => Some((END, manifest.newest_time()?)),
         (RestorePoint::At(time), _) => {
-            let at = state.cut_at(time);
+            let at = manifest.cut_at(time);
             let is_restorable = time <= manifest.newest_time()? && header.timeline.contains(at);
             is_restorable.then(|| (at, state.checkpoint_at(time).map_or(time, |round| round.time)))
         }

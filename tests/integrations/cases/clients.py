@@ -572,10 +572,16 @@ def placement_redirects(run):
     west = run.cluster.nodes[1]
     cli(west, "namespace", "put", run.namespace, "--placement", "private")
     proxies = run.proxies()
+    # The placement's region is the farthest, so latency alone does not lead there.
+    proxies[1].delay = 0.1
     client = run.client(proxies)
     equal([client.write(["increment", "n", 1]) for _ in range(3)], [[1], [2], [3]])
     # The Location header would bypass the proxies.
-    equal([proxy.writes for proxy in proxies], [1, 3, 0])
+    east_writes, west_writes, south_writes = (proxy.writes for proxy in proxies)
+    equal([east_writes, west_writes], [1, 3])
+    # A browser finds the placement by elimination, so it can try each outside region once.
+    south_limit = 1 if client.hides_redirects else 0
+    check(south_writes <= south_limit, f"{SOUTH} is outside the placement, but received {south_writes} writes")
     watcher = run.client()
     watcher.watch("snapshot")
     changes_until(watcher, "n")

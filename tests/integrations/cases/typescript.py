@@ -50,6 +50,8 @@ class Files(http.server.SimpleHTTPRequestHandler):
 class BrowserDriver(Driver):
     """A page from `origin` that runs the client. Each page has its own connections and preflight cache."""
 
+    hides_redirects = True
+
     def __init__(self, chromium, origin, credentials=None, **settings):
         self.page = chromium.new_page()
         self.page.goto(f"{origin}/test/")

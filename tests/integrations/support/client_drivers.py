@@ -28,6 +28,9 @@ class CallFailed(Exception):
 
 
 class Driver:
+    # Whether the platform hides the regions that a redirect names.
+    hides_redirects = False
+
     def __getattr__(self, method):
         return lambda *arguments, **options: self.call(method, arguments, options)
 

@@ -163,6 +163,7 @@ export class Executor {
     let endpoint = await this.choose(call, route);
     let uncertainRegion: string | undefined;
     let redirects = 0;
+    const outsideRegions = new Set<string>();
     try {
       while (true) {
         const names = [route.required, endpoint.region];
@@ -182,7 +183,7 @@ export class Executor {
         }
         throwIfAborted(call.signal);
         endpoint.report(error);
-        const hasMoved = this.followRedirect(error, endpoint, route);
+        const hasMoved = this.followRedirect(error, endpoint, route, outsideRegions);
         if (hasMoved && redirects < REDIRECTS_MAX) {
           redirects++;
           endpoint = await this.choose(call, route);
@@ -223,18 +224,32 @@ export class Executor {
     return error.mayHaveRun || (this.context.transport.hidesAttempts && error.isTemporary);
   }
 
-  /** Records a placement's regions. Returns whether the next attempt can reach a better region. */
-  private followRedirect(error: AtollError, endpoint: Endpoint, route: Route): boolean {
+  /**
+   * Records a placement's regions, and adds the endpoint's region to the call's `outsideRegions`.
+   * Returns whether the next attempt can reach a better region.
+   */
+  private followRedirect(
+    error: AtollError,
+    endpoint: Endpoint,
+    route: Route,
+    outsideRegions: Set<string>,
+  ): boolean {
     if (!(error instanceof Rejected) || error.code !== "outside_placement") {
       return codeOf(error) === "wrong_region";
     }
     const { router } = this.context;
+    outsideRegions.add(endpoint.region);
+    const isCandidate = (region: string) => !outsideRegions.has(region);
     let { regions } = error;
     if (regions.length === 0) {
       // The redirect is hidden, so find the placement by elimination.
-      const known = router.endpoints.map(({ region }) => region);
-      const remaining = router.placements.get(route.namespace) ?? known;
-      regions = remaining.filter((region) => region !== endpoint.region);
+      const remembered = router.placements.get(route.namespace) ?? [];
+      regions = remembered.filter(isCandidate);
+    }
+    if (regions.length === 0) {
+      // The placement is unknown, or has moved to a region that an earlier call eliminated.
+      const configured = router.endpoints.map(({ region }) => region);
+      regions = configured.filter(isCandidate);
     }
     if (regions.length === 0) {
       router.placements.delete(route.namespace);

@@ -306,7 +306,7 @@ async fn canceled_decommission_returns_region_to_service() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_that_missed_a_cancellation_does_not_confirm_a_decommission() {
-    let cluster = start(1, 1).await;
+    let mut cluster = start(1, 1).await;
     let ap = cluster.node("ap-1");
     let us = cluster.node("us-1");
     let decommission = format!("POST {EU}/decommission");
@@ -314,9 +314,16 @@ async fn node_that_missed_a_cancellation_does_not_confirm_a_decommission() {
     us.request_ok(&decommission, "").await;
     wait_for_state(ap, "eu", "leaving").await;
     ap.request_ok(&decommission, "").await;
-    set_partitioned(&cluster, "ap", "us", true).await;
-    us.request_ok(&format!("DELETE {EU}/decommission"), "").await;
 
+    // A pause would not hide the cancellation, because a rejected handshake carries the region list.
+    cluster.stop_node("ap-1").await;
+    let us = cluster.node("us-1");
+    us.request_ok(&format!("DELETE {EU}/decommission"), "").await;
+    cluster.stop_node("eu-1").await;
+    cluster.stop_node("us-1").await;
+    Box::pin(cluster.start_nodes(&["ap-1"])).await;
+
+    let ap = cluster.node("ap-1");
     let rejected = ap
         .request(&decommission, &[("atoll-timeout-ms", "1000")], "")
         .await;

@@ -5,7 +5,8 @@ printf '\n[[backup]]\nname = "main"\nregion = "us-east"\ntarget = "/mnt/backup"\
 start_node us-east-1 --start-empty
 wait_until_ready us-east-1
 atoll put shop greeting hello
-start_node eu-west-1
+# Without the option, this node would finalize the cluster if it recorded the first region list.
+start_node eu-west-1 --start-empty
 wait_until_ready eu-west-1
 eventually curl -fsS http://127.0.0.1:8102/health/region
 

@@ -16,9 +16,9 @@ use atoll_runtime::env::store::{DiskSpace, ReserveShare, StoreError, WriteSet};
 
 /// Time from the start of a shortage during which writes wait for a compaction to release space.
 /// Shorter than the five seconds after which a disk counts as stalled.
-const COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval between checks for the end of a compaction, for which RocksDB has no notification.
-const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy)]
 struct Reading {
@@ -43,7 +43,8 @@ pub(crate) struct DiskReserve {
     reading: Mutex<Option<Reading>>,
     /// Size of the largest rejected write. Reset once a write of that size fits.
     rejected_bytes: AtomicU64,
-    /// Bytes written since the whole reserve was last free.
+    /// Part of the reserve that this store's writes have used, excluding the temporary output of
+    /// flushes and compactions.
     charged_bytes: AtomicU64,
     /// Start of the current shortage, in which less than an eighth of the reserve is free.
     shortage_since: Mutex<Option<Instant>>,
@@ -89,7 +90,7 @@ impl DiskReserve {
     /// Admits a write, or rejects it with [`StoreError::DiskFull`].
     ///
     /// A compaction deletes its input only after writing its output, which can fill the volume.
-    /// Writes with at least the share of deletes then block while `is_compacting` returns `true`.
+    /// Deletes and admitted writes then block while `is_compacting` returns `true`.
     /// All writes of one shortage share the [`COMPACTION_TIMEOUT`].
     pub(super) fn admit(
         &self,
@@ -142,12 +143,12 @@ impl DiskReserve {
         self.shortage_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether `share` is at least that of deletes, and this store's writes have left room
-    /// for `bytes` in it.
+    /// Returns whether `share` is for deletes or admitted writes, and this store's writes have left
+    /// room for `bytes` in it.
     fn has_unused_share(&self, bytes: u64, share: ReserveShare) -> bool {
         let reserve_bytes = self.reserve_bytes();
         let charged = self.charged_bytes.load(Ordering::Relaxed) + bytes;
-        share >= ReserveShare::Deletion && reserve_bytes.saturating_sub(charged) >= share.floor(reserve_bytes)
+        share > ReserveShare::Remote && reserve_bytes.saturating_sub(charged) >= share.floor(reserve_bytes)
     }
 
     /// Returns whether a write of `bytes` is within its share of the reserve.
@@ -166,7 +167,8 @@ impl DiskReserve {
         let is_below_reserve = |reading: &Reading| !self.fits(reading.estimate_bytes(), bytes, share);
         let mut slot = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let mut reading = match *slot {
-            Some(reading) if is_fresh(&reading) => reading,
+            // A compaction can use up the rest of the reserve long before a reading expires.
+            Some(reading) if is_fresh(&reading) && reading.free_bytes >= self.reserve_bytes() => reading,
             _ => self.read()?,
         };
         // Never reject based on the estimate alone, because it counts preallocated WAL space twice.
@@ -183,9 +185,8 @@ impl DiskReserve {
             reading.written_bytes += bytes;
             self.charged_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
-        if reading.estimate_bytes() >= self.reserve_bytes() {
-            self.charged_bytes.store(0, Ordering::Relaxed);
-        }
+        let used_bytes = self.reserve_bytes().saturating_sub(reading.estimate_bytes());
+        self.charged_bytes.fetch_min(used_bytes, Ordering::Relaxed);
         *slot = Some(reading);
         if rejected {
             self.rejected_bytes.fetch_max(bytes, Ordering::Relaxed);
@@ -239,6 +240,8 @@ impl DiskReserve {
                 path: self.dir.clone(),
             });
         }
+        // The reopened database may restart a compaction before the next write measures the space.
+        *self.shortage_since() = None;
         Ok(())
     }
 
@@ -352,13 +355,26 @@ mod tests {
             (200, 0, ReserveShare::Remote, false),
             (200, 0, ReserveShare::Deletion, true),
             (99, 0, ReserveShare::Deletion, false),
-            (200, 301, ReserveShare::Deletion, false),
-            (200, 301, ReserveShare::Essential, true),
+            (200, 401, ReserveShare::AdmittedData, false),
+            (200, 401, ReserveShare::Deletion, true),
+            (200, 451, ReserveShare::Deletion, false),
+            (200, 451, ReserveShare::Admitted, true),
             (700, 900, ReserveShare::Deletion, true),
         ] {
             reserve.charged_bytes.store(charged, Ordering::Relaxed);
             assert_eq!(reserve.fits(free, 0, share), fits, "{free} {charged} {share:?}");
         }
+    }
+
+    #[test]
+    fn space_that_has_returned_is_no_longer_charged() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = DiskReserve::new(dir.path().to_owned(), 0);
+        let free_bytes = reserve.free_bytes().unwrap();
+        reserve.set_reserve_bytes(free_bytes + free_bytes / 4);
+        reserve.charged_bytes.store(free_bytes, Ordering::Relaxed);
+        reserve.admit_bytes(0, ReserveShare::AdmittedData).unwrap();
+        assert!(reserve.has_unused_share(0, ReserveShare::Deletion));
     }
 
     #[test]

@@ -96,6 +96,8 @@ pub struct GroupTable {
     /// Source of lease and reachability information from the Raft groups. If unset, the table alone
     /// determines leadership.
     oracle: OnceLock<Box<dyn GroupLiveness>>,
+    /// The other nodes whose data disks are full.
+    full_nodes: Mutex<BTreeSet<NodeId>>,
     /// See [`Self::needs_full_node`].
     needing_full_nodes: Mutex<BTreeSet<PartitionId>>,
     /// Event counters for the groups.
@@ -132,6 +134,7 @@ impl GroupTable {
             is_revoked: AtomicBool::new(false),
             is_disk_stalled: AtomicBool::new(false),
             has_current_configurations: AtomicBool::new(false),
+            full_nodes: Mutex::default(),
             needing_full_nodes: Mutex::default(),
             oracle: OnceLock::new(),
             counts: GroupCounts::default(),
@@ -364,6 +367,12 @@ impl GroupTable {
         let oracle = self.oracle.get().filter(|_| !nodes.is_empty());
         let partitions = oracle.map(|oracle| oracle.partitions_needing(nodes));
         *self.needing_full_nodes.lock() = partitions.unwrap_or_default();
+        self.full_nodes.lock().clone_from(nodes);
+    }
+
+    /// Returns whether another node has recently reported that its data disk is full.
+    pub fn is_full_node(&self, node: NodeId) -> bool {
+        self.full_nodes.lock().contains(&node)
     }
 
     /// Returns whether every reachable quorum of a partition includes a node with a full data disk.

@@ -251,6 +251,12 @@ impl Router {
         if let Some(result) = self.while_leading(partition, node, call.as_mut()).await {
             return result;
         }
+        // A full node transfers its leadership, possibly while its writes wait for a compaction.
+        if self.groups.is_full_node(node)
+            && let Some(result) = self.while_reachable(node, call.as_mut()).await
+        {
+            return result;
+        }
         // After a graceful transfer, the old leader still responds. If it has failed, the outcome
         // is unknown.
         tokio::time::timeout(DEPOSED_LEADER_GRACE, call)

@@ -517,6 +517,9 @@ impl PartitionEngine {
         if space::is_admitted(&entry) {
             writes.mark_admitted();
         }
+        if entry.built.entry.adds_data() {
+            writes.mark_adding_data();
+        }
         let durability = self.replication.durability(&entry.built.entry);
         self.in_flight = Some(entry);
         PartitionCommand::Write(writes, durability)

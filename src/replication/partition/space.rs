@@ -9,7 +9,6 @@ use atoll_core::format::access_key;
 use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::import::ImportChange;
-use atoll_core::model::objects::object::ObjectValue;
 use atoll_core::model::partitions::ResyncStep;
 use atoll_core::model::records::change::{Change, Commit, Delta};
 use atoll_core::model::records::{BoundedOperation, RecordId};
@@ -85,7 +84,7 @@ pub(super) fn commit_share(commit: &Commit) -> ReserveShare {
     let shares = commit.changes.iter().map(|Change { record, delta }| match delta {
         Delta::Purge(_) => ReserveShare::Essential,
         _ if record.namespace.is_system() => system_share(record),
-        _ if is_deleting_delta(delta) => ReserveShare::Deletion,
+        _ if delta.is_deletion() => ReserveShare::Deletion,
         _ => ReserveShare::Remote,
     });
     shares.min().unwrap_or(ReserveShare::Remote)
@@ -124,21 +123,5 @@ fn is_deleting_operation(operation: &Operation) -> bool {
         Operation::UpdateUpload { set, .. } => set.is_empty(),
         Operation::PutObject { version, .. } => version.is_delete_marker,
         _ => false,
-    }
-}
-
-fn is_deleting_delta(delta: &Delta) -> bool {
-    match delta {
-        Delta::Register { content, .. } => content.is_none(),
-        Delta::ObjectPut {
-            value: ObjectValue::Version(version),
-            ..
-        } => version.is_delete_marker,
-        Delta::ObjectPut { value, .. } => matches!(value, ObjectValue::Tombstone { .. }),
-        // The exclusion that accompanies a delete during an import.
-        Delta::UploadPut { value, .. } => value.is_delete_marker,
-        // The purge worker settles counter TTLs in the same commits as its purges.
-        Delta::Counter(delta) => delta.only_frees_space(),
-        _ => delta.is_removal(),
     }
 }

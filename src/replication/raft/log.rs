@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use atoll_core::format::codec::DecodeError;
+use atoll_core::format::group::{self, ProposalBatch};
 use atoll_core::format::keys::meta;
 use atoll_core::format::keys::raft::{self, RaftEntryKey};
 use atoll_core::format::raft::{
@@ -39,7 +40,7 @@ use atoll_core::model::time::Hlc;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::{Committer, Durability, Family, Store, StoreError, WriteSet};
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, LogIdOptionExt as _, LogState, OptionalSend, RaftLogReader};
+use openraft::{AnyError, EntryPayload, LogIdOptionExt as _, LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::ports::VotePolicy;
@@ -57,6 +58,20 @@ enum ReadError {
     /// The stored data is corrupt.
     #[error(transparent)]
     Decode(#[from] DecodeError),
+}
+
+/// Returns whether a Raft entry stores client data. A malformed entry is reported when it is applied.
+fn adds_data(entry: &OpenraftEntry) -> bool {
+    let EntryPayload::Normal(proposal) = &entry.payload else {
+        return false;
+    };
+    let Ok(batch) = ProposalBatch::decode(&proposal.0) else {
+        return true;
+    };
+    let proposals = batch.proposals.into_iter();
+    let encoded = proposals.filter_map(|(_, proposal)| proposal.entry);
+    let mut decoded = encoded.map(|bytes| group::decode_entry(&bytes));
+    decoded.any(|entry| entry.map_or(true, |entry| entry.adds_data()))
 }
 
 /// Reads a group's entries.
@@ -432,6 +447,11 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         // The leader rejects new data when disks are full, but deletes must still commit.
         set.mark_admitted();
         let entries: Vec<OpenraftEntry> = entries.into_iter().collect();
+        // Decoding every entry would slow down the appends on a disk with enough space.
+        let is_writable = self.reader.store.check_writable(0).is_ok();
+        if !is_writable && entries.iter().any(adds_data) {
+            set.mark_adding_data();
+        }
         for entry in &entries {
             let entry = entry.clone().into_stored();
             let key = RaftEntryKey {

@@ -2,8 +2,12 @@
 
 use std::error::Error;
 
-use atoll_core::model::ids::PartitionId;
-use atoll_runtime::env::store::Completion;
+use atoll_core::format::group::PartitionProposal;
+use atoll_core::model::ids::{PartitionId, SubKey};
+use atoll_core::model::partitions::Entry;
+use atoll_core::model::records::change::Delta;
+use atoll_runtime::env::store::{Completion, ReserveShare};
+use atoll_storage::rocks::test_kit::open;
 use atoll_storage::{CommitQueue, FailedWrite, MemoryStore};
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -15,6 +19,7 @@ use crate::raft::log_test_kit::{
     GROUP, Machine, all_entries, entries, entry, entry_with_payload, id, log_bounds, log_on, node,
 };
 use crate::raft::stored::IntoStored;
+use crate::test_kit::{commit, dot};
 
 /// Formats an error with its chain of sources.
 fn error_text(error: &StorageError) -> String {
@@ -47,6 +52,40 @@ async fn entries_vote_and_purge_mark_survive_a_crash() {
         let expected = [entries(1, 4..8), entries(2, 8..9)].concat();
         assert_eq!(all_entries(&mut log).await, expected);
     }
+}
+
+#[tokio::test]
+async fn deletes_may_use_more_of_the_disk_reserve_than_new_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
+    store.set_disk_reserve_bytes(u64::MAX);
+    let store: Arc<dyn Store> = Arc::new(store);
+    let share_of = |delta: Delta| {
+        let mut commit = commit(dot("eu", 1));
+        commit.changes[0].delta = delta;
+        let entry = Entry {
+            commits: vec![commit.into()],
+            ..Entry::default()
+        };
+        let proposal = PartitionProposal {
+            number: 1,
+            entry: Some(group::encode_entry(&entry).into()),
+        };
+        let batch = ProposalBatch {
+            epoch: epoch_of(&OpenraftVote::new(1, node("n1"))).unwrap(),
+            boot_id: 1,
+            proposals: vec![(GROUP.first, proposal)],
+        };
+        let queue = Arc::new(CommitQueue::default());
+        let committer: Arc<dyn Committer> = queue.clone();
+        let mut log = log_on(GROUP, &store, &committer);
+        let append = log.blocking_append([entry_with_payload(1, 0, batch.encode())]);
+        assert!(append.now_or_never().is_none());
+        queue.take().unwrap().sets()[0].reserve_share()
+    };
+    let member = || SubKey::new("m").unwrap();
+    assert!(share_of(Delta::MemberAdd { member: member() }) < ReserveShare::Deletion);
+    assert!(share_of(Delta::MemberRemove { member: member() }) > ReserveShare::Deletion);
 }
 
 #[tokio::test]

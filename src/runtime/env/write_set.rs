@@ -40,29 +40,31 @@ struct Operation {
     end: usize,
 }
 
-/// The part of the disk reserve that a write may use, in eighths. Each kind of write leaves room
-/// for the kinds that follow it, which are needed to free space (decision 0100).
+/// The part of the disk reserve that a write may use, in sixteenths. Each kind of write leaves
+/// room for the kinds that follow it, which are needed to free space (decision 0100).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReserveShare {
     /// Client writes that add data.
     None = 0,
     /// Commits of other regions, which the deletes of those regions may depend on.
-    Remote = 1,
+    Remote = 2,
+    /// New data that a partition leader has admitted, possibly on a node with more space.
+    AdmittedData = 8,
     /// Deletes and changes to system records.
-    Deletion = 3,
-    /// Writes that a partition leader has admitted, and the Raft state that replicates them.
-    Admitted = 4,
+    Deletion = 9,
+    /// Other writes that a partition leader has admitted, and the Raft state that replicates them.
+    Admitted = 10,
     /// Purges, access keys and membership changes.
-    Essential = 5,
+    Essential = 11,
     /// See [`WriteSet::is_trim`].
-    Trim = 6,
+    Trim = 12,
 }
 
 impl ReserveShare {
     /// Returns the number of bytes that must remain free.
     #[must_use]
     pub fn floor(self, reserve_bytes: u64) -> u64 {
-        reserve_bytes - reserve_bytes / 8 * self as u64
+        reserve_bytes - reserve_bytes / 16 * self as u64
     }
 }
 
@@ -73,6 +75,7 @@ pub struct WriteSet {
     operations: Vec<Operation>,
     buffer: Vec<u8>,
     is_admitted: bool,
+    adds_data: bool,
     is_urgent: bool,
     is_essential: bool,
     freed_row_bytes: u64,
@@ -111,6 +114,11 @@ impl WriteSet {
         self.is_admitted = true;
     }
 
+    /// Limits an admitted write set to [`ReserveShare::AdmittedData`].
+    pub fn mark_adding_data(&mut self) {
+        self.adds_data = true;
+    }
+
     /// Allows this write set to be written to a nearly full disk, provided that it is small.
     /// Intended for changes that operators must be able to make even when disk space is low.
     pub fn mark_urgent(&mut self) {
@@ -137,6 +145,7 @@ impl WriteSet {
     /// Appends the updates of `other`.
     pub fn append(&mut self, other: Self) {
         self.is_admitted |= other.is_admitted;
+        self.adds_data |= other.adds_data;
         self.is_urgent |= other.is_urgent;
         self.is_essential |= other.is_essential;
         self.freed_row_bytes += other.freed_row_bytes;
@@ -227,6 +236,8 @@ impl WriteSet {
             ReserveShare::Trim
         } else if self.is_essential || (self.is_urgent && self.size_bytes() <= limits::TRIM_BYTES_MAX) {
             ReserveShare::Essential
+        } else if self.is_admitted && self.adds_data {
+            ReserveShare::AdmittedData
         } else if self.is_admitted {
             ReserveShare::Admitted
         } else {

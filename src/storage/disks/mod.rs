@@ -568,7 +568,7 @@ impl Disks {
     ) -> Result<Arc<DataDisk>, StoreError> {
         self.select(tier, bytes, key).or_else(|error| {
             let disk = self.emptiest()?;
-            let floor = ReserveShare::Admitted.floor(disk.reserve_bytes);
+            let floor = ReserveShare::AdmittedData.floor(disk.reserve_bytes);
             if disk.available_bytes().saturating_sub(bytes) > floor {
                 Ok(disk)
             } else {

@@ -89,6 +89,11 @@ pub(crate) fn is_stall(error: &rocksdb::Error) -> bool {
     error.kind() == ErrorKind::Incomplete && error.as_ref().ends_with("Write stall")
 }
 
+/// Returns whether a write failed because the write-ahead log or an earlier flush ran out of space.
+pub(crate) fn is_out_of_space(error: &rocksdb::Error) -> bool {
+    is_no_space(error.as_ref())
+}
+
 fn is_lock_held(text: &str) -> bool {
     // The first message means that another process holds the lock, the second that this process
     // does.

@@ -18,6 +18,7 @@ pub(crate) mod encryption;
 mod errors;
 pub(crate) mod open;
 pub(crate) mod options;
+mod out_of_space;
 mod shred;
 mod stalls;
 #[cfg(any(test, feature = "testing"))]
@@ -97,6 +98,8 @@ pub struct RocksStore {
     engine: RwLock<Option<Arc<DB>>>,
     /// Set when a write fails partway. The database must be reopened before the next write.
     needs_reopen: AtomicBool,
+    /// Time until which failed writes are retried, because RocksDB has run out of space.
+    retry_deadline: Mutex<Option<Instant>>,
     /// Whether there are range deletions whose space has not been reclaimed.
     has_trimmed: AtomicBool,
     pacer: stalls::WritePacer,
@@ -154,6 +157,7 @@ impl RocksStore {
             reserve,
             engine: RwLock::new(Some(Arc::new(engine))),
             needs_reopen: AtomicBool::new(false),
+            retry_deadline: Mutex::new(None),
             has_trimmed: AtomicBool::new(true), // A previous run may have trimmed.
             pacer: stalls::WritePacer::default(),
             deletions: Deletions::default(),
@@ -237,15 +241,6 @@ impl RocksStore {
         current().ok_or(StoreError::Closed)
     }
 
-    /// Returns whether a compaction is running. Does not wait for a reopen.
-    fn is_compacting(&self) -> bool {
-        let Ok(engine) = self.engine.try_read() else {
-            return false;
-        };
-        let running = |db: &Arc<DB>| db.property_int_value("rocksdb.num-running-compactions");
-        matches!(engine.as_ref().map(running), Some(Ok(Some(1..))))
-    }
-
     #[cfg(test)]
     pub(super) fn database(&self) -> Result<Arc<DB>, StoreError> {
         self.engine()
@@ -285,26 +280,26 @@ impl RocksStore {
         }
     }
 
-    /// Reopens the database to clear RocksDB's out-of-space state. In that state, RocksDB skips any
-    /// compaction whose inputs exceed the free space, even if the output would be small.
-    fn clear_out_of_space_state(&self) -> Result<(), StoreError> {
-        let db = self.engine()?;
-        let read_error = |error: rocksdb::Error| errors::from_read(&self.dir, &error);
-        let number = |property: &str| db.property_int_value(property).map_err(read_error);
-        if number("rocksdb.background-errors")?.unwrap_or(0) == 0 {
-            return Ok(());
-        }
-        if !is_near_stall(&db) {
-            // Flush first, because unflushed WAL data would need its space a second time during the
-            // reopen.
-            for family in Family::ALL {
-                db.flush_cf(handle(&db, family)).map_err(read_error)?;
+    /// Reopens the database if necessary, and attempts an admitted write once.
+    fn attempt_write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
+        let written = loop {
+            self.recover()?;
+            let db = self.engine()?;
+            if let Some(written) = self.pacer.try_write(&db, durability, || self.batch(&db, sets)) {
+                break written;
             }
-        }
-        drop(db);
-        self.reserve.admit_recovery(open::reopening_bytes(&self.dir))?;
-        self.needs_reopen.store(true, Ordering::Release);
-        self.recover().map(drop)
+        };
+        written.map_err(|error| {
+            if errors::is_out_of_space(&error) {
+                self.on_out_of_space();
+            }
+            let error = errors::from_write(&self.dir, &error);
+            if matches!(error, StoreError::OutcomeUnknown { .. }) {
+                self.needs_reopen.store(true, Ordering::Release);
+                self.reserve.invalidate_reading();
+            }
+            error
+        })
     }
 
     fn is_full(&self) -> bool {
@@ -456,21 +451,9 @@ impl Store for RocksStore {
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
         self.reserve.admit(sets, || self.is_compacting())?;
-        let written = loop {
-            self.recover()?;
-            let db = self.engine()?;
-            if let Some(written) = self.pacer.try_write(&db, durability, || self.batch(&db, sets)) {
-                break written;
-            }
-        };
-        written.map_err(|error| {
-            let error = errors::from_write(&self.dir, &error);
-            if matches!(error, StoreError::OutcomeUnknown { .. }) {
-                self.needs_reopen.store(true, Ordering::Release);
-                self.reserve.invalidate_reading();
-            }
-            error
-        })?;
+        if let Err(failure) = self.attempt_write(sets, durability) {
+            self.retry_write(sets, durability, failure)?;
+        }
         self.deletions.record(sets);
         if sets.iter().any(WriteSet::removes_range) {
             self.has_trimmed.store(true, Ordering::Release);
@@ -487,10 +470,12 @@ impl Store for RocksStore {
     }
 
     fn check_writable(&self, bytes: u64) -> Result<(), StoreError> {
+        // A full disk takes precedence, because partition leaders must keep rejecting new data.
+        self.reserve.check(bytes)?;
         if self.needs_reopen.load(Ordering::Acquire) {
             return Err(self.recovering_error("a write failed"));
         }
-        self.reserve.check(bytes)
+        Ok(())
     }
 
     fn generation(&self) -> u64 {

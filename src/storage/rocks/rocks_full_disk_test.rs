@@ -269,6 +269,30 @@ fn deletes_wait_for_a_compaction_that_fills_the_disk() {
 }
 
 #[test]
+fn write_succeeds_after_a_flush_has_briefly_run_out_of_space() {
+    const MIB: usize = 1024 * 1024;
+    let Some(volume) = SmallVolume::mount(32) else {
+        println!("skipped: mounting a small volume is not allowed here");
+        return;
+    };
+    let (store, _) = open(&volume.path().join("data"));
+    let mut value = vec![0; 3 * MIB];
+    blake3::Hasher::new().finalize_xof().fill(&mut value);
+    put(&store, "before", &value);
+    // The ballast stands for the output of a compaction.
+    let ballast = volume.path().join("ballast");
+    fs::write(&ballast, vec![1; 27 * MIB]).unwrap();
+    let db = store.database().unwrap();
+    db.flush_cf(handle(&db, Family::Rows)).unwrap_err();
+    drop(db);
+    fs::remove_file(&ballast).unwrap();
+
+    put(&store, "after", b"v");
+    assert_eq!(keys(&store), ["after", "before"]);
+    assert_eq!(store.generation(), 2);
+}
+
+#[test]
 fn stalled_write_fails_when_a_flush_finds_a_full_disk() {
     const MIB: usize = 1024 * 1024;
     let Some(volume) = SmallVolume::mount(96) else {

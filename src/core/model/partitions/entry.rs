@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::{Incarnation, LogIndex};
 use crate::model::objects::PackChange;
 use crate::model::partitions::repair::RowRepair;
-use crate::model::records::change::EncodedCommit;
+use crate::model::records::change::{Change, Delta, EncodedCommit};
 use crate::model::records::idempotency::{IdempotencyRecord, IdempotencyScope};
 use crate::model::replication::LogTruncation;
 use crate::model::time::WallTime;
@@ -47,6 +47,19 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns whether the entry stores client data. Such an entry may use less of the disk reserve
+    /// than the entries that free space (decision 0100).
+    pub fn adds_data(&self) -> bool {
+        let mut changes = self.commits.iter().flat_map(|next| &next.commit.changes);
+        let has_new_values = changes.any(|Change { record, delta }| {
+            // The lock of an object version must be released before the delete.
+            let may_release_lock = matches!(delta, Delta::ObjectRestore { .. });
+            !record.namespace.is_system() && !delta.is_deletion() && !may_release_lock
+        });
+        let stages_rows = matches!(self.resync_step, Some(ResyncStep::Stage { .. }));
+        has_new_values || stages_rows || !self.repairs.is_empty()
+    }
+
     /// Returns whether the entry only appends commits, which is the common case.
     pub fn has_only_commits(&self) -> bool {
         let Self {

@@ -216,6 +216,24 @@ impl Delta {
         }
     }
 
+    /// Returns whether the delta deletes data, by a removal, a tombstone or a delete marker.
+    #[must_use]
+    pub fn is_deletion(&self) -> bool {
+        match self {
+            Self::Register { content, .. } => content.is_none(),
+            Self::ObjectPut {
+                value: ObjectValue::Version(version),
+                ..
+            } => version.is_delete_marker,
+            Self::ObjectPut { value, .. } => matches!(value, ObjectValue::Tombstone { .. }),
+            // The exclusion that accompanies a delete during an import.
+            Self::UploadPut { value, .. } => value.is_delete_marker,
+            // The purge worker settles counter TTLs in the same commits as its purges.
+            Self::Counter(delta) => delta.only_frees_space(),
+            _ => self.is_removal(),
+        }
+    }
+
     /// Returns whether the delta drops, ends or recreates a collection, which can remove its TTL.
     #[must_use]
     pub fn replaces_collection(&self) -> bool {

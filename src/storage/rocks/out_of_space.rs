@@ -1,0 +1,93 @@
+//! Recovers after RocksDB has run out of space (decision 0100).
+//!
+//! The disk reserve cannot prevent this, because the size of a compaction's output is unknown in
+//! advance, and RocksDB cannot stop a compaction at a threshold of free space.
+
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use atoll_runtime::env::store::{Durability, Family, Store as _, StoreError, WriteSet};
+
+use super::open::{self, handle};
+use super::{RocksStore, errors, is_near_stall};
+use crate::disk_reserve::{COMPACTION_POLL_INTERVAL, COMPACTION_TIMEOUT};
+
+impl RocksStore {
+    /// Returns whether a compaction, a flush or a reopen is running. Each of them needs space for its
+    /// output before it deletes its input.
+    pub(super) fn is_compacting(&self) -> bool {
+        let Ok(engine) = self.engine.try_read() else {
+            return true;
+        };
+        let Some(db) = engine.as_ref() else {
+            return false;
+        };
+        let is_running = |property: &str| matches!(db.property_int_value(property), Ok(Some(1..)));
+        is_running("rocksdb.num-running-compactions") || is_running("rocksdb.num-running-flushes")
+    }
+
+    /// Schedules the reopen that clears RocksDB's out-of-space state, and lets writes wait for it.
+    pub(super) fn on_out_of_space(&self) {
+        let deadline = Instant::now() + COMPACTION_TIMEOUT;
+        *self.retry_deadline.lock().unwrap_or_else(PoisonError::into_inner) = Some(deadline);
+        self.needs_reopen.store(true, Ordering::Release);
+    }
+
+    /// Retries a write that ended with `failure`, if RocksDB has just run out of space.
+    ///
+    /// A compaction that fills the volume also fails the concurrent writes and flushes, and then
+    /// deletes its output. Write sets are idempotent, so an attempt that reached the write-ahead log
+    /// does no harm.
+    pub(super) fn retry_write(
+        &self,
+        sets: &[WriteSet],
+        durability: Durability,
+        mut failure: StoreError,
+    ) -> Result<(), StoreError> {
+        let deadline = *self.retry_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+        while deadline.is_some_and(|deadline| Instant::now() < deadline) {
+            // In this order, a compaction that ends during the attempt is not missed.
+            let was_compacting = self.is_compacting();
+            let Err(error) = self.attempt_write(sets, durability) else {
+                return Ok(());
+            };
+            let is_transient = match error {
+                StoreError::DiskFull { .. } => was_compacting,
+                StoreError::Recovering { .. } | StoreError::OutcomeUnknown { .. } => true,
+                _ => false,
+            };
+            // Invariant 12: a later rejection must not hide an attempt that may have been applied.
+            if !matches!(failure, StoreError::OutcomeUnknown { .. }) {
+                failure = error;
+            }
+            if !is_transient {
+                break;
+            }
+            std::thread::sleep(COMPACTION_POLL_INTERVAL);
+        }
+        Err(failure)
+    }
+
+    /// Reopens the database to clear RocksDB's out-of-space state. In that state, RocksDB skips any
+    /// compaction whose inputs exceed the free space, even if the output would be small.
+    pub(super) fn clear_out_of_space_state(&self) -> Result<(), StoreError> {
+        let db = self.engine()?;
+        let read_error = |error: rocksdb::Error| errors::from_read(&self.dir, &error);
+        let number = |property: &str| db.property_int_value(property).map_err(read_error);
+        if number("rocksdb.background-errors")?.unwrap_or(0) == 0 {
+            return Ok(());
+        }
+        if !is_near_stall(&db) {
+            // Flush first, because unflushed WAL data would need its space a second time during the
+            // reopen.
+            for family in Family::ALL {
+                db.flush_cf(handle(&db, family)).map_err(read_error)?;
+            }
+        }
+        drop(db);
+        self.reserve.admit_recovery(open::reopening_bytes(&self.dir))?;
+        self.on_out_of_space();
+        self.recover().map(drop)
+    }
+}

@@ -252,7 +252,8 @@ impl Router {
             return result;
         }
         // A full node transfers its leadership, possibly while its writes wait for a compaction.
-        if self.groups.is_full_node(node)
+        if matches!(kind, CallKind::Write(_))
+            && self.groups.is_full_node(node)
             && let Some(result) = self.while_reachable(node, call.as_mut()).await
         {
             return result;

@@ -343,7 +343,8 @@ pub trait Store: Send + Sync + 'static {
     /// Returns [`StoreError::TooManyViews`] or any error of [`Store::get`].
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError>;
 
-    /// Applies the sets in order as one atomic write.
+    /// Applies the sets in order as one atomic write. May reopen the store first, which changes
+    /// the [generation](Store::generation) even if the write succeeds.
     ///
     /// # Errors
     /// After [`StoreError::DiskFull`], nothing was written. After [`StoreError::OutcomeUnknown`],

@@ -90,8 +90,12 @@ pub(crate) fn is_stall(error: &rocksdb::Error) -> bool {
 }
 
 /// Returns whether a write failed because the write-ahead log or an earlier flush ran out of space.
+/// Excludes a failed sync, which may also have lost earlier deferred writes.
 pub(crate) fn is_out_of_space(error: &rocksdb::Error) -> bool {
-    is_no_space(error.as_ref())
+    let text = error.as_ref();
+    let is_append =
+        text.contains("While appending to file") || text.contains("While open a file for appending");
+    is_append && is_no_space(text)
 }
 
 fn is_lock_held(text: &str) -> bool {

@@ -292,6 +292,8 @@ impl RocksStore {
         written.map_err(|error| {
             if errors::is_out_of_space(&error) {
                 self.on_out_of_space();
+            } else {
+                *self.retry_deadline() = None;
             }
             let error = errors::from_write(&self.dir, &error);
             if matches!(error, StoreError::OutcomeUnknown { .. }) {
@@ -450,9 +452,10 @@ impl Store for RocksStore {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
+        let started = Instant::now();
         self.reserve.admit(sets, || self.is_compacting())?;
         if let Err(failure) = self.attempt_write(sets, durability) {
-            self.retry_write(sets, durability, failure)?;
+            self.retry_write(sets, durability, started, failure)?;
         }
         self.deletions.record(sets);
         if sets.iter().any(WriteSet::removes_range) {

@@ -3,8 +3,8 @@
 //! The disk reserve cannot prevent this, because the size of a compaction's output is unknown in
 //! advance, and RocksDB cannot stop a compaction at a threshold of free space.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::sync::{MutexGuard, PoisonError};
 use std::time::Instant;
 
 use atoll_runtime::env::store::{Durability, Family, Store as _, StoreError, WriteSet};
@@ -29,12 +29,16 @@ impl RocksStore {
 
     /// Schedules the reopen that clears RocksDB's out-of-space state, and lets writes wait for it.
     pub(super) fn on_out_of_space(&self) {
-        let deadline = Instant::now() + COMPACTION_TIMEOUT;
-        *self.retry_deadline.lock().unwrap_or_else(PoisonError::into_inner) = Some(deadline);
+        *self.retry_deadline() = Some(Instant::now() + COMPACTION_TIMEOUT);
         self.needs_reopen.store(true, Ordering::Release);
     }
 
-    /// Retries a write that ended with `failure`, if RocksDB has just run out of space.
+    pub(super) fn retry_deadline(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.retry_deadline.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Retries a write that ended with `failure`, if RocksDB has just run out of space. Starts no
+    /// attempt later than [`COMPACTION_TIMEOUT`] after `started`.
     ///
     /// A compaction that fills the volume also fails the concurrent writes and flushes, and then
     /// deletes its output. Write sets are idempotent, so an attempt that reached the write-ahead log
@@ -43,10 +47,14 @@ impl RocksStore {
         &self,
         sets: &[WriteSet],
         durability: Durability,
+        started: Instant,
         mut failure: StoreError,
     ) -> Result<(), StoreError> {
-        let deadline = *self.retry_deadline.lock().unwrap_or_else(PoisonError::into_inner);
-        while deadline.is_some_and(|deadline| Instant::now() < deadline) {
+        let may_retry = || {
+            self.retry_deadline()
+                .is_some_and(|deadline| Instant::now() < deadline)
+        };
+        while may_retry() && started.elapsed() < COMPACTION_TIMEOUT {
             // In this order, a compaction that ends during the attempt is not missed.
             let was_compacting = self.is_compacting();
             let Err(error) = self.attempt_write(sets, durability) else {

@@ -16,8 +16,8 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile};
 
 use super::codec::Codec;
 use super::deletions::compact_within;
-use super::errors;
 use super::open::handle;
+use super::{RocksStore, errors};
 
 /// Size of a key that is deleted only to make the manifest grow. Each flush lists it twice.
 const PADDING_BYTES: usize = 256 * 1024;
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Implements [`Store::shred`] for a database without older snapshots.
 pub(crate) struct Shredder<'a> {
-    pub(crate) store: &'a dyn Store,
+    pub(crate) store: &'a RocksStore,
     pub(crate) db: &'a DB,
     pub(crate) codec: &'a Codec,
 }
@@ -60,7 +60,10 @@ impl Shredder<'_> {
         let mut set = WriteSet::new();
         set.mark_admitted();
         set.delete(Family::Staging, &vec![u8::MAX; bytes]);
-        self.store.write(&[set], Durability::Synced)
+        let sets = [set];
+        self.store.reserve.admit(&sets, || self.store.is_compacting())?;
+        // A retry would have to reopen the database, which the shredder holds open.
+        self.store.attempt_write(&sets, Durability::Synced)
     }
 
     fn flush(&self, family: Family) -> Result<(), StoreError> {

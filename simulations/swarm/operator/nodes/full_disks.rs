@@ -28,7 +28,7 @@ const NAMESPACE: &str = "full-records";
 const CONDITIONS: [VolumeCondition; 3] = [
     VolumeCondition::FullObjectDisks,
     VolumeCondition::Full(ReserveShare::Remote),
-    VolumeCondition::Full(ReserveShare::Deletion),
+    VolumeCondition::Full(ReserveShare::AdmittedData),
 ];
 /// Percentages of runs in which only some nodes are full, a full node restarts, and a full node reloads.
 const SOME_NODES_PERCENT: u64 = 30;

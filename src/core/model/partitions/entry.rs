@@ -6,11 +6,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{Incarnation, LogIndex};
 use crate::model::objects::PackChange;
+use crate::model::objects::import::ImportFlag;
 use crate::model::partitions::repair::RowRepair;
 use crate::model::records::change::{Change, Delta, EncodedCommit};
 use crate::model::records::idempotency::{IdempotencyRecord, IdempotencyScope};
 use crate::model::replication::LogTruncation;
 use crate::model::time::WallTime;
+
+/// Returns whether `delta` may release an object lock, which must precede the delete. A version that
+/// is restored from a backup has the same form.
+fn may_change_lock(delta: &Delta) -> bool {
+    let Delta::ObjectRestore { value, .. } = delta else {
+        return false;
+    };
+    value
+        .version()
+        .is_some_and(|version| !version.is_imported() || version.has_import_flag(ImportFlag::LockChanged))
+}
 
 /// The outcome of an idempotent request, with the scope under which it is stored.
 pub type DecidedOutcome = (IdempotencyScope, IdempotencyRecord);
@@ -52,9 +64,7 @@ impl Entry {
     pub fn adds_data(&self) -> bool {
         let mut changes = self.commits.iter().flat_map(|next| &next.commit.changes);
         let has_new_values = changes.any(|Change { record, delta }| {
-            // The lock of an object version must be released before the delete.
-            let may_release_lock = matches!(delta, Delta::ObjectRestore { .. });
-            !record.namespace.is_system() && !delta.is_deletion() && !may_release_lock
+            !record.namespace.is_system() && !delta.is_deletion() && !may_change_lock(delta)
         });
         let stages_rows = matches!(self.resync_step, Some(ResyncStep::Stage { .. }));
         has_new_values || stages_rows || !self.repairs.is_empty()

@@ -60,7 +60,7 @@ enum ReadError {
     Decode(#[from] DecodeError),
 }
 
-/// Returns whether a Raft entry stores client data. A malformed entry is reported when it is applied.
+/// Returns whether a Raft entry stores client data. A malformed entry counts as data.
 fn adds_data(entry: &OpenraftEntry) -> bool {
     let EntryPayload::Normal(proposal) = &entry.payload else {
         return false;

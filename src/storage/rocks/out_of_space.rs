@@ -14,8 +14,8 @@ use super::{RocksStore, errors, is_near_stall};
 use crate::disk_reserve::{COMPACTION_POLL_INTERVAL, COMPACTION_TIMEOUT};
 
 impl RocksStore {
-    /// Returns whether a compaction, a flush or a reopen is running. Each of them needs space for its
-    /// output before it deletes its input.
+    /// Returns whether a compaction, a flush or a reopen is running. Each of them needs space for
+    /// its output before it deletes its input.
     pub(super) fn is_compacting(&self) -> bool {
         let Ok(engine) = self.engine.try_read() else {
             return true;
@@ -41,8 +41,8 @@ impl RocksStore {
     /// attempt later than [`COMPACTION_TIMEOUT`] after `started`.
     ///
     /// A compaction that fills the volume also fails the concurrent writes and flushes, and then
-    /// deletes its output. Write sets are idempotent, so an attempt that reached the write-ahead log
-    /// does no harm.
+    /// deletes its output. Write sets are idempotent, so an attempt that reached the write-ahead
+    /// log does no harm.
     pub(super) fn retry_write(
         &self,
         sets: &[WriteSet],

@@ -13,8 +13,8 @@ use crate::model::records::idempotency::{IdempotencyRecord, IdempotencyScope};
 use crate::model::replication::LogTruncation;
 use crate::model::time::WallTime;
 
-/// Returns whether `delta` may release an object lock, which must precede the delete. A version that
-/// is restored from a backup has the same form.
+/// Returns whether `delta` may release an object lock, which must precede the delete. A version
+/// that is restored from a backup has the same form.
 fn may_change_lock(delta: &Delta) -> bool {
     let Delta::ObjectRestore { value, .. } = delta else {
         return false;

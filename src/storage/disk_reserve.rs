@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 use atoll_core::model::limits;
 use atoll_runtime::env::store::{DiskSpace, ReserveShare, StoreError, WriteSet};
 
+use crate::volume;
+
 /// Time from the start of a shortage during which writes wait for a compaction to release space.
 /// Shorter than the five seconds after which a disk counts as stalled.
 pub(super) const COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
@@ -77,13 +79,9 @@ impl DiskReserve {
     }
 
     pub(super) fn disk_space(&self) -> Result<DiskSpace, StoreError> {
-        let volume = rustix::fs::statvfs(&self.dir).map_err(|error| StoreError::Engine {
+        volume::measure(&self.dir, self.reserve_bytes()).map_err(|error| StoreError::Engine {
             path: self.dir.clone(),
             detail: format!("cannot read the free space of its volume: {error}"),
-        })?;
-        Ok(DiskSpace {
-            total_bytes: volume.f_blocks.saturating_mul(volume.f_frsize),
-            available_bytes: volume.f_bavail.saturating_mul(volume.f_frsize),
         })
     }
 

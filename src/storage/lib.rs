@@ -22,7 +22,8 @@
 //! - `rocks`, `memory`: the RocksDB store, and a store that simulates crashes. They require the
 //!   `rocksdb` and `testing` features, respectively.
 //! - `database`, `committer`, `commit_queue`: the handle to a store, and group commit.
-//! - `disk_reserve`, `wal_tail`, `torn_tail`: protection against full disks and torn writes.
+//! - `volume`, `disk_reserve`, `wal_tail`, `torn_tail`: protection against full disks and torn
+//!   writes.
 //! - `identity`, `fingerprint`, `permissions`: checks of the data directory.
 //! - `partition`: entries, logs, snapshots, resyncs, scrubbing and indexes.
 //! - `group_split`, `group_rebuild`: rewrites of the stored state of Raft groups.
@@ -92,6 +93,7 @@ mod shards;
 #[cfg(any(test, feature = "rocksdb"))]
 mod torn_tail;
 mod verify_chunks;
+mod volume;
 #[cfg(any(test, feature = "rocksdb"))]
 #[doc(hidden)]
 pub mod wal_tail;

@@ -117,11 +117,11 @@ pub const CORRUPTION_ADVICE: &str = "keep these files and replace the node, whic
 pub enum StoreError {
     /// The disk is full or has reached its free space reserve. Nothing was written.
     #[error(
-        "disk full: {free_bytes} bytes are free and {reserve_bytes} are reserved; delete data or \
-         free space on the volume of {path} and writes will resume automatically"
+        "disk full: {free_bytes} bytes are usable and {reserve_bytes} are reserved; delete data or \
+         free space or inodes on the volume of {path} and writes will resume automatically"
     )]
     DiskFull {
-        /// Free space on the volume.
+        /// Usable space on the volume, as in [`DiskSpace::available_bytes`].
         free_bytes: u64,
         /// Configured free space reserve.
         reserve_bytes: u64,
@@ -283,7 +283,8 @@ impl PageBuilder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSpace {
     pub total_bytes: u64,
-    /// Bytes available to unprivileged users, including the node's disk reserve.
+    /// Bytes available to unprivileged users, including the node's disk reserve. Lower if the
+    /// volume has nearly run out of inodes.
     pub available_bytes: u64,
 }
 

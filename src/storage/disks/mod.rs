@@ -28,6 +28,7 @@ use atoll_core::model::objects::{DiskReport, DiskState, Tier, weighted_score};
 use atoll_runtime::env::store::{DiskSpace, ReserveShare, StoreError};
 
 use self::marker::{DiskRegistry, Marker};
+use crate::volume;
 
 /// Subdirectory for the segments of replicated chunks.
 pub(super) const CHUNKS_DIRECTORY: &str = "chunks";
@@ -170,11 +171,7 @@ impl DataDisk {
     }
 
     fn measure(&self) -> io::Result<DiskSpace> {
-        let volume = rustix::fs::statvfs(&self.path)?;
-        let space = DiskSpace {
-            total_bytes: volume.f_blocks.saturating_mul(volume.f_frsize),
-            available_bytes: volume.f_bavail.saturating_mul(volume.f_frsize),
-        };
+        let space = volume::measure(&self.path, self.reserve_bytes)?;
         self.status.lock().space = Some(space);
         Ok(space)
     }

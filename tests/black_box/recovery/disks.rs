@@ -75,6 +75,18 @@ impl Volume {
             .unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     }
+
+    /// Changes the number of inodes so that `free_inodes` remain.
+    fn set_free_inodes(&self, free_inodes: u64) {
+        let volume = rustix::fs::statvfs(self.path()).unwrap();
+        let used_inodes = volume.f_files - volume.f_ffree;
+        let options = format!("remount,nr_inodes={}", used_inodes + free_inodes);
+        let status = Command::new("mount")
+            .args(["-o", &options])
+            .arg(self.path())
+            .status();
+        assert!(status.unwrap().success());
+    }
 }
 
 impl Drop for Volume {
@@ -379,6 +391,33 @@ async fn deleting_objects_frees_a_full_disk() {
     };
     let urls = region.fill(&format!("{}/a", region.bucket)).await;
     region.delete_some(&urls).await;
+    region.cluster.stop_and_verify().await;
+}
+
+/// A volume can run out of inodes while most of its space is free, as in minio/minio#5277.
+#[tokio::test(flavor = "multi_thread")]
+async fn shortage_of_inodes_counts_as_a_full_disk() {
+    let Some(region) = SmallRegion::start(1, "", "").await else {
+        return;
+    };
+    let node = &region.cluster.nodes()[0];
+    let volume = &region.volumes[0];
+    let old = format!("{}/old", region.bucket);
+    let new = format!("{}/new", region.bucket);
+    region.put(&old).await.unwrap();
+
+    volume.set_free_inodes(200);
+    let error = region.put(&new).await.unwrap_err();
+    assert!(error.contains("inodes"), "{error}");
+    node.wait_for_state("unhealthy").await;
+    let response = region.client.get(&old).send().await.unwrap();
+    assert!(response.bytes().await.unwrap() == content(&old));
+    let response = region.client.delete(&old).send().await.unwrap();
+    assert_eq!(response.status(), 204, "{:?}", response.text().await);
+
+    volume.set_free_inodes(10_000);
+    region.put(&new).await.unwrap();
+    node.wait_for_state("healthy").await;
     region.cluster.stop_and_verify().await;
 }
 

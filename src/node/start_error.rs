@@ -28,7 +28,13 @@ pub enum StartError {
         given: RegionId,
     },
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(StoreError),
+    /// Replaces [`StoreError::DiskFull`], whose advice applies only to a running node.
+    #[error(
+        "disk full: the volume of {path} has too little space or too few inodes; expand it or remove \
+         unrelated files, and try again"
+    )]
+    DiskFull { path: PathBuf },
     #[error("failed to load the key for encryption at rest")]
     Encryption(#[from] KeyError),
     #[error(transparent)]
@@ -111,6 +117,15 @@ pub enum StartError {
     OidcWithoutAuthKey { dir: PathBuf },
     #[error("failed to start {component}: {detail}")]
     Component { component: String, detail: String },
+}
+
+impl From<StoreError> for StartError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::DiskFull { path, .. } => Self::DiskFull { path },
+            error => Self::Store(error),
+        }
+    }
 }
 
 /// Wraps an error with the name of the component that failed to start.

@@ -8,8 +8,8 @@ use atoll_runtime::env::store::DiskSpace;
 /// Number of free inodes that correspond to the disk reserve. A flush creates one file per column
 /// family, which still fits into the last eighth.
 const RESERVED_INODES: u64 = 256;
-/// Number of free inodes below which they limit the usable space. Covers more than two reserves, so
-/// that shards stop arriving before uploads fail.
+/// Number of free inodes below which they limit the usable space. Covers more than two reserves,
+/// because shards stop arriving at twice the reserve.
 const SCARCE_INODES: u64 = 3 * RESERVED_INODES;
 
 /// Returns the size and the usable space of the volume that contains `directory`.

@@ -175,10 +175,11 @@ pub(crate) fn render_disks(page: &mut MetricsPage, disks: &[DiskReport]) {
     };
     page.help("Size of the file system of a disk for object data")
         .gauges("object_disk_size_bytes", by_disk(|disk| disk.total_bytes));
-    page.help("Free space on a disk for object data").gauges(
-        "object_disk_available_bytes",
-        by_disk(|disk| disk.available_bytes),
-    );
+    page.help("Free space on a disk for object data, reduced if inodes are scarce")
+        .gauges(
+            "object_disk_available_bytes",
+            by_disk(|disk| disk.available_bytes),
+        );
     page.help("1 if a disk for object data has failed or rejects writes")
         .gauges("object_disk_failed", by_disk(|disk| disk.error.is_some().into()));
 }

@@ -168,7 +168,7 @@ pub(super) fn render_raft(page: &mut MetricsPage, handles: &EngineState) {
 /// reports the cause.
 pub(super) fn render_store(page: &mut MetricsPage, store: &RocksStore) {
     let Ok(stats) = store.engine_stats() else { return };
-    page.help("Free bytes on the data volume")
+    page.help("Free bytes on the data volume, reduced if inodes are scarce")
         .gauge("disk_free_bytes", stats.free_bytes);
     page.help("Bytes in memtables")
         .gauge("storage_memtable_bytes", stats.memtable_bytes);

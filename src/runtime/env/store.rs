@@ -117,8 +117,9 @@ pub const CORRUPTION_ADVICE: &str = "keep these files and replace the node, whic
 pub enum StoreError {
     /// The disk is full or has reached its free space reserve. Nothing was written.
     #[error(
-        "disk full: {free_bytes} bytes are usable and {reserve_bytes} are reserved; delete data or \
-         free space or inodes on the volume of {path} and writes will resume automatically"
+        "disk full: {free_bytes} bytes are usable and {reserve_bytes} are reserved; if the volume of \
+         {path} is short of inodes, expand it or remove unrelated files, and otherwise delete data \
+         or free space; writes will resume automatically"
     )]
     DiskFull {
         /// Usable space on the volume, as in [`DiskSpace::available_bytes`].

@@ -10,6 +10,7 @@ use atoll_runtime::env::store::{Family, Update, WriteSet};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 
 use super::open::handle;
+use super::out_of_space::has_background_errors;
 
 /// Number of deletions in a family that is worth a flush. Skipping this many markers doubles the
 /// time of a small listing.
@@ -125,13 +126,12 @@ impl Deletions {
         }
         for family in due {
             self.keys[family as usize].flushed.store(0, Ordering::Relaxed);
-            self.bytes[family as usize].flushed.store(0, Ordering::Relaxed);
             self.is_truncated[family as usize].store(false, Ordering::Relaxed);
             let mut options = CompactOptions::default();
             options.set_exclusive_manual_compaction(false);
             // A file can reach the last level with its markers, by a move without a rewrite.
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-            compact_within(db, family, None, &options, free_bytes)?;
+            self.compact_family(db, family, &options, free_bytes)?;
         }
         Ok(())
     }
@@ -145,19 +145,29 @@ impl Deletions {
             let freed = &self.bytes[Family::Rows as usize];
             let newly_freed = freed.unflushed.swap(0, Ordering::Relaxed);
             freed.flushed.fetch_add(newly_freed, Ordering::Relaxed);
-            let errors = || db.property_int_value("rocksdb.background-errors");
-            let errors_before = errors()?;
             self.log_rounds.store(LOG_ROUNDS, Ordering::Relaxed);
             let mut options = CompactOptions::default();
             options.set_exclusive_manual_compaction(false);
-            compact_within(db, Family::Rows, None, &options, free_bytes)?;
-            // A manual compaction returns no error if concurrent writes have used up its space.
-            // Halving the estimate limits the retries, in case the estimate was too high.
-            let has_failed = errors()? != errors_before;
-            let estimate = freed.flushed.swap(0, Ordering::Relaxed);
-            if has_failed {
-                freed.flushed.store(estimate / 2, Ordering::Relaxed);
-            }
+            self.compact_family(db, Family::Rows, &options, free_bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Compacts a flushed family, and resets the estimate of its deleted bytes if that succeeds.
+    fn compact_family(
+        &self,
+        db: &DB,
+        family: Family,
+        options: &CompactOptions,
+        free_bytes: u64,
+    ) -> Result<(), rocksdb::Error> {
+        compact_within(db, family, None, options, free_bytes)?;
+        // A manual compaction returns no error if it runs out of space or is skipped. Halving the
+        // estimate limits the retries, in case the estimate was too high.
+        let flushed = &self.bytes[family as usize].flushed;
+        let estimate = flushed.swap(0, Ordering::Relaxed);
+        if has_background_errors(db) {
+            flushed.store(estimate / 2, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -166,6 +176,13 @@ impl Deletions {
     pub(crate) fn can_free_rows(&self, db: &DB, free_bytes: u64) -> bool {
         self.freed_bytes(Family::Rows) >= FULL_DISK_FREED_BYTES_MIN
             && self.has_room(db, Family::Rows, free_bytes)
+    }
+
+    /// Returns whether deleted rows make up a large share of their family.
+    pub(crate) fn has_many_deleted_rows(&self, db: &DB) -> bool {
+        let freed_bytes = self.freed_bytes(Family::Rows);
+        property(db, Family::Rows, "rocksdb.live-sst-files-size")
+            .is_ok_and(|size| freed_bytes.saturating_mul(SIZE_PER_DELETION_MAX) >= size)
     }
 
     fn freed_bytes(&self, family: Family) -> u64 {

@@ -47,6 +47,7 @@ use crate::rocks::codec::Codec;
 use crate::rocks::deletions::Deletions;
 use crate::rocks::open::{OpenReport, handle};
 use crate::rocks::options::{Resources, RocksConfig};
+use crate::rocks::out_of_space::has_background_errors;
 use crate::rocks::shred::Shredder;
 use crate::rocks::view::Views;
 
@@ -322,7 +323,18 @@ impl RocksStore {
             self.engine()
                 .is_ok_and(|db| self.deletions.can_free_rows(&db, free_bytes))
         };
-        let is_urgent = self.is_full() && (can_free_rows() || has_large_log());
+        // A compaction that runs out of space deletes its output, so the disk may not be full
+        // afterward. RocksDB still skips large compactions until the database is reopened. That is
+        // useful unless much of their input would be discarded.
+        let is_blocking_mass_deletion = || {
+            self.engine()
+                .is_ok_and(|db| has_background_errors(&db) && self.deletions.has_many_deleted_rows(&db))
+        };
+        let is_urgent = if self.is_full() {
+            can_free_rows() || has_large_log()
+        } else {
+            is_blocking_mass_deletion() && can_free_rows()
+        };
         if is_urgent {
             self.clear_out_of_space_state()?;
         }
@@ -538,9 +550,9 @@ impl Store for RocksStore {
         self.reserve.invalidate_reading();
         // Manual compaction returns no status, so check the background error count, which was zero
         // before.
-        let errors = db.property_int_value("rocksdb.background-errors");
+        let has_failed = has_background_errors(&db);
         drop(db);
-        if errors.is_ok_and(|count| count == Some(0)) {
+        if !has_failed {
             return self.compact_deletions();
         }
         self.has_trimmed.store(true, Ordering::Release);

@@ -8,10 +8,16 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::Instant;
 
 use atoll_runtime::env::store::{Durability, Family, Store as _, StoreError, WriteSet};
+use rocksdb::DB;
 
 use super::open::{self, handle};
 use super::{RocksStore, errors, is_near_stall};
 use crate::disk_reserve::{COMPACTION_POLL_INTERVAL, COMPACTION_TIMEOUT};
+
+/// Returns whether a flush or a compaction has failed since the database was opened.
+pub(super) fn has_background_errors(db: &DB) -> bool {
+    matches!(db.property_int_value("rocksdb.background-errors"), Ok(Some(1..)))
+}
 
 impl RocksStore {
     /// Returns whether a compaction, a flush or a reopen is running. Each of them needs space for
@@ -82,8 +88,7 @@ impl RocksStore {
     pub(super) fn clear_out_of_space_state(&self) -> Result<(), StoreError> {
         let db = self.engine()?;
         let read_error = |error: rocksdb::Error| errors::from_read(&self.dir, &error);
-        let number = |property: &str| db.property_int_value(property).map_err(read_error);
-        if number("rocksdb.background-errors")?.unwrap_or(0) == 0 {
+        if !has_background_errors(&db) {
             return Ok(());
         }
         if !is_near_stall(&db) {

@@ -269,6 +269,44 @@ fn deletes_wait_for_a_compaction_that_fills_the_disk() {
 }
 
 #[test]
+fn deleted_rows_are_reclaimed_after_a_compaction_has_met_a_full_disk() {
+    const MIB: u64 = 1024 * 1024;
+    let Some(volume) = SmallVolume::mount(64) else {
+        println!("skipped: mounting a small volume is not allowed here");
+        return;
+    };
+    let (store, _) = open(volume.path());
+    let db = store.database().unwrap();
+    let rows = handle(&db, Family::Rows);
+    db.set_options_cf(rows, &[("disable_auto_compactions", "true")])
+        .unwrap();
+    let mut without_wal = rocksdb::WriteOptions::default();
+    without_wal.disable_wal(true);
+    let mut random = blake3::Hasher::new().finalize_xof();
+    let mut value = vec![0; 1024 * 1024];
+    let mut deletes = WriteSet::new();
+    // Two overlapping files of 20 MiB each leave too little space for their compaction.
+    for file in 0..2 {
+        for key in 0..20 {
+            random.fill(&mut value);
+            db.put_cf_opt(rows, [key, file], &value, &without_wal).unwrap();
+            deletes.delete(Family::Rows, &[key, file]);
+            deletes.add_freed_row_bytes(MIB);
+        }
+        db.flush_cf(rows).unwrap();
+    }
+    db.compact_range_cf(rows, None::<&[u8]>, None::<&[u8]>);
+    assert!(has_background_errors(&db));
+    drop(db);
+    assert!(!store.is_full());
+
+    store.write(&[deletes], Durability::Synced).unwrap();
+    store.reclaim().unwrap();
+    let table_bytes = store.engine_stats().unwrap().table_files_bytes;
+    assert!(table_bytes < MIB, "{table_bytes} bytes are left");
+}
+
+#[test]
 fn write_succeeds_after_a_flush_has_briefly_run_out_of_space() {
     const MIB: usize = 1024 * 1024;
     let Some(volume) = SmallVolume::mount(32) else {

@@ -298,7 +298,12 @@ fn deleted_rows_are_reclaimed_after_a_compaction_has_met_a_full_disk() {
     db.compact_range_cf(rows, None::<&[u8]>, None::<&[u8]>);
     assert!(has_background_errors(&db));
     drop(db);
-    assert!(!store.is_full());
+    // RocksDB deletes the output of the failed compaction in the background.
+    let started = Instant::now();
+    while store.reserve.free_bytes().unwrap() < 16 * MIB {
+        assert!(started.elapsed() < Duration::from_secs(60), "the output remains");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 
     store.write(&[deletes], Durability::Synced).unwrap();
     store.reclaim().unwrap();

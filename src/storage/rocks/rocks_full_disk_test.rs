@@ -227,6 +227,28 @@ fn reserve_prevents_disk_exhaustion() {
     drop(store);
 }
 
+/// Writes two overlapping files with 20 rows of 1 MiB each, and returns the keys of the rows.
+fn write_overlapping_files(db: &DB) -> Vec<[u8; 2]> {
+    let rows = handle(db, Family::Rows);
+    db.set_options_cf(rows, &[("disable_auto_compactions", "true")])
+        .unwrap();
+    let mut without_wal = rocksdb::WriteOptions::default();
+    without_wal.disable_wal(true);
+    let mut random = blake3::Hasher::new().finalize_xof();
+    let mut value = vec![0; 1024 * 1024];
+    let mut keys = Vec::new();
+    for file in 0..2 {
+        for number in 0..20 {
+            let key = [number, file];
+            random.fill(&mut value);
+            db.put_cf_opt(rows, key, &value, &without_wal).unwrap();
+            keys.push(key);
+        }
+        db.flush_cf(rows).unwrap();
+    }
+    keys
+}
+
 #[test]
 fn deletes_wait_for_a_compaction_that_fills_the_disk() {
     const MIB: u64 = 1024 * 1024;
@@ -236,21 +258,8 @@ fn deletes_wait_for_a_compaction_that_fills_the_disk() {
     };
     let (store, _) = open(volume.path());
     let db = store.database().unwrap();
-    let rows = handle(&db, Family::Rows);
-    // Two overlapping files of 20 MiB each leave 16 MiB free at the end of their compaction.
-    db.set_options_cf(rows, &[("disable_auto_compactions", "true")])
-        .unwrap();
-    let mut without_wal = rocksdb::WriteOptions::default();
-    without_wal.disable_wal(true);
-    let mut random = blake3::Hasher::new().finalize_xof();
-    let mut value = vec![0; 1024 * 1024];
-    for file in 0..2 {
-        for key in 0..20 {
-            random.fill(&mut value);
-            db.put_cf_opt(rows, [key, file], &value, &without_wal).unwrap();
-        }
-        db.flush_cf(rows).unwrap();
-    }
+    // The files leave 16 MiB free at the end of their compaction.
+    write_overlapping_files(&db);
     let mut trim = WriteSet::new();
     trim.delete_range(Family::Log, b"a", b"b");
     let trim = [trim];
@@ -277,25 +286,9 @@ fn deleted_rows_are_reclaimed_after_a_compaction_has_met_a_full_disk() {
     };
     let (store, _) = open(volume.path());
     let db = store.database().unwrap();
-    let rows = handle(&db, Family::Rows);
-    db.set_options_cf(rows, &[("disable_auto_compactions", "true")])
-        .unwrap();
-    let mut without_wal = rocksdb::WriteOptions::default();
-    without_wal.disable_wal(true);
-    let mut random = blake3::Hasher::new().finalize_xof();
-    let mut value = vec![0; 1024 * 1024];
-    let mut deletes = WriteSet::new();
-    // Two overlapping files of 20 MiB each leave too little space for their compaction.
-    for file in 0..2 {
-        for key in 0..20 {
-            random.fill(&mut value);
-            db.put_cf_opt(rows, [key, file], &value, &without_wal).unwrap();
-            deletes.delete(Family::Rows, &[key, file]);
-            deletes.add_freed_row_bytes(MIB);
-        }
-        db.flush_cf(rows).unwrap();
-    }
-    db.compact_range_cf(rows, None::<&[u8]>, None::<&[u8]>);
+    // The files leave too little space for their compaction.
+    let keys = write_overlapping_files(&db);
+    db.compact_range_cf(handle(&db, Family::Rows), None::<&[u8]>, None::<&[u8]>);
     assert!(has_background_errors(&db));
     drop(db);
     // RocksDB deletes the output of the failed compaction in the background.
@@ -305,6 +298,11 @@ fn deleted_rows_are_reclaimed_after_a_compaction_has_met_a_full_disk() {
         std::thread::sleep(Duration::from_millis(10));
     }
 
+    let mut deletes = WriteSet::new();
+    for key in keys {
+        deletes.delete(Family::Rows, &key);
+        deletes.add_freed_row_bytes(MIB);
+    }
     store.write(&[deletes], Durability::Synced).unwrap();
     store.reclaim().unwrap();
     let table_bytes = store.engine_stats().unwrap().table_files_bytes;
